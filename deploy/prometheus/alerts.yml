@@ -32,7 +32,8 @@ groups:
         annotations:
           summary: "The error {{ $labels.code }} is reported by {{ $value }} of the nodes; `portolan problems` shows the remedy"
       - alert: PortolanWarning
-        expr: count by (job, code) (portolan_node_findings{severity="warning"})
+        # Many images publish ports that they do not use. If no port works, the service is down, which has its own alert.
+        expr: count by (job, code) (portolan_node_findings{severity="warning", code!~"port_never_opened|target_port_wrong"})
         for: 30m
         labels: {severity: info}
         annotations:
@@ -50,15 +51,15 @@ groups:
       # `portolan explain SERVICE` shows why no task takes new flows, and `portolan events SERVICE` since when.
       - alert: PortolanServiceWithoutHealthyTask
         # A port that flaps has had three outages in ten minutes, which took a tenth of that time, and the last one just now.
-        # That alert stays until the port has served for five minutes.
+        # That alert stays until the port has served for five minutes. An agent's restart resets the counter, which is no outage.
         expr: >-
           count by (service) (portolan_service_down == 1 or (
             rate(portolan_service_outage_seconds_total[10m]) > 0.1
-            and changes(portolan_service_outage_seconds_total[10m]) >= 3
-            and changes(portolan_service_outage_seconds_total[3m]) > 0
+            and changes(portolan_service_outage_seconds_total[10m]) - resets(portolan_service_outage_seconds_total[10m]) >= 3
+            and changes(portolan_service_outage_seconds_total[3m]) - resets(portolan_service_outage_seconds_total[3m]) > 0
           ) or (
-            changes(portolan_service_outage_seconds_total[10m]) >= 2
-            and changes(portolan_service_outage_seconds_total[5m]) > 0
+            changes(portolan_service_outage_seconds_total[10m]) - resets(portolan_service_outage_seconds_total[10m]) >= 2
+            and changes(portolan_service_outage_seconds_total[5m]) - resets(portolan_service_outage_seconds_total[5m]) > 0
             and on (service) ALERTS{alertname="PortolanServiceWithoutHealthyTask", alertstate="firing"}))
         for: 1m
         labels: {severity: critical}

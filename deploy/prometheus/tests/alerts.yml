@@ -145,6 +145,14 @@ tests:
       - {expr: 'count by (service) (ALERTS{severity="critical", alertstate="firing"})', eval_time: 5m, exp_samples: [{labels: '{service="loop"}', value: 1}]}
       - {expr: 'ALERTS', eval_time: 16m, exp_samples: []}
 
+  - name: an agent's restart between two updates is no flapping, and an unused port is no alert
+    interval: 1m
+    input_series:
+      - {series: 'portolan_service_outage_seconds_total{instance="n1", service="web"}', values: '0 45 45 0 0 45x35'}
+      - {series: 'portolan_node_findings{job="portolan", instance="n1", code="port_never_opened", severity="warning"}', values: '1x40'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS[40m])', eval_time: 40m, exp_samples: []}
+
   - name: a slow crash loop is one alert
     interval: 1m
     input_series:

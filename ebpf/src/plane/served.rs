@@ -178,6 +178,13 @@ impl EbpfPlane {
                 .frontends
                 .insert(key, value, 0)
                 .doing(format_args!("write {}", spec.frontend))?;
+            tracing::debug!(
+                frontend = %spec.frontend,
+                generation,
+                slots = served.choice.slots.len(),
+                left_to_relay = ?served.beyond_reach,
+                "fast path's maps were updated"
+            );
         }
         Ok(served)
     }

@@ -22,6 +22,7 @@ mod record_diff;
 mod recorder;
 mod reload;
 mod requests;
+mod rotation_log;
 mod runner;
 mod shared;
 mod sources;

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use history::TaskFacts;
+use history::{Expectation, TaskFacts};
 use portolan_api::Code;
-use portolan_docker::observed::{Container, SwarmService};
+use portolan_docker::observed::{Container, Exit, SwarmService};
 use portolan_model::{ServiceId, TaskId};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::{requests, runner::Reasons, shared::Shared, views::Facts};
+use crate::{requests, rotation_log::RotationLog, runner::Reasons, shared::Shared, views::Facts};
 
 /// The time between two looks at the problems. An idle agent takes the second, unless the look is slow.
 const PROBLEMS_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
@@ -28,7 +28,7 @@ struct Own {
     reasons: Reasons,
     /// The container of each task, also of those that have just ended.
     containers: BTreeMap<TaskId, TaskContainer>,
-    exits: BTreeMap<String, String>,
+    exits: BTreeMap<String, Exit>,
     /// The last state of each service of the Swarm, by its id.
     templates: BTreeMap<String, Template>,
     /// The version of the engine that has told them.
@@ -41,6 +41,7 @@ struct Template {
     hash: u64,
     image: String,
     wanted: Option<u32>,
+    expectation: Expectation,
 }
 
 struct TaskContainer {
@@ -57,6 +58,7 @@ pub(crate) async fn follow(shared: Shared) {
 async fn snapshots(shared: &Shared) {
     let (history, mut snapshots) = (&shared.components.history, shared.inputs.snapshots.clone());
     let mut own = Own::default();
+    let mut rotation_log = RotationLog::default();
     let mut interval = COUNT_INTERVAL.0;
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
@@ -64,6 +66,7 @@ async fn snapshots(shared: &Shared) {
         let begun = Instant::now();
         own.read(shared);
         history.follow_snapshot(&snapshot, &own);
+        rotation_log.follow(shared).await;
         own.containers.retain(|id, _| snapshot.tasks.contains_key(id));
         if history.counts_clients()
             && let Ok(stats) =
@@ -126,7 +129,7 @@ impl Own {
             self.containers.insert(task.id.clone(), container);
         }
         self.exits =
-            known.observed.exits.iter().map(|it| (it.container.clone(), it.to_string())).collect();
+            known.observed.exits.iter().map(|it| (it.container.clone(), it.clone())).collect();
         if self.engine_version != known.observed.engine.version {
             self.engine_version.clone_from(&known.observed.engine.version);
             self.templates.clear();
@@ -142,6 +145,11 @@ impl Own {
                 hash: service.tasks_hash,
                 image: short_image(&service.image),
                 wanted: service.wanted,
+                expectation: match service.failure {
+                    _ if !service.should_keep_running() => Expectation::MayEnd,
+                    Some(_) => Expectation::Fails,
+                    None => Expectation::Runs,
+                },
             };
             if let Some(old) = before.get(&service.id).filter(|old| old.hash != new.hash)
                 && let Ok(id) = service.id.parse()
@@ -188,7 +196,15 @@ impl TaskFacts for Own {
     }
 
     fn exit(&self, task: &TaskId) -> Option<String> {
-        self.exits.get(&self.containers.get(task)?.id).cloned()
+        self.exits.get(&self.containers.get(task)?.id).map(ToString::to_string)
+    }
+
+    fn exit_code(&self, task: &TaskId) -> Option<i32> {
+        Some(self.exits.get(&self.containers.get(task)?.id)?.code)
+    }
+
+    fn expectation(&self, service: &ServiceId) -> Option<Expectation> {
+        Some(self.templates.get(service.as_str())?.expectation)
     }
 }
 

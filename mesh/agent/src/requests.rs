@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use peers::Request;
-use portolan_api::{ClusterProblems, NodeService, Problem, TraceFrontend};
+use portolan_api::{
+    ClusterMap, ClusterProblems, EventFilter, Events, MapRow, NodeService, Problem, TraceFrontend,
+};
 use portolan_model::ServiceId;
+use portolan_model::{EndpointMode, Protocol, Service};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -89,6 +92,38 @@ pub(crate) async fn facts_with_swarm(shared: &Shared) -> Facts {
         facts.swarm = report;
     }
     facts
+}
+
+/// Collects the events of all members, and marks the outages that no client has noticed.
+pub(crate) async fn cluster_events(shared: &Shared, filter: EventFilter) -> Events {
+    let mut all = shared.components.history.of_cluster(filter).await;
+    if history::fully_held(&all).next().is_none() {
+        return all;
+    }
+
+    let map = shared.components.service_map.of_cluster().await;
+    let snapshot = shared.inputs.snapshot();
+    history::mark_held(&mut all, |name| {
+        snapshot.find_service(name).is_some_and(|view| {
+            let mut ports = view.ports.iter();
+            // Docker serves its host-mode ports itself.
+            view.service.docker_ports.is_empty()
+                && ports.all(|port| port.protocol == Protocol::Tcp)
+                && !may_have_callers(&view.service, &map)
+        })
+    });
+    all
+}
+
+/// Returns false only if no container can call a service by name, or the complete map shows that none has.
+fn may_have_callers(service: &Service, map: &ClusterMap) -> bool {
+    let has_name = !service.docker_vips.is_empty()
+        || !service.networks.is_empty()
+        || !service.is_of_swarm()
+        || service.endpoint_mode != EndpointMode::Vip;
+    let is_called = |row: &MapRow| row.to == service.name && row.from != MapRow::OUTSIDE;
+
+    has_name && (!map.missing.is_empty() || map.rows.iter().any(is_called))
 }
 
 /// Collects the problems of all members.

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
-use portolan_api::{Apply, Code, Problem, TaskLocator};
+use portolan_api::{Apply, Code, Problem, Subject, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Gossip, View};
 use portolan_model::{NodeId, Record, ServiceId, TaskId, with_causes};
@@ -485,19 +485,24 @@ impl Runner {
                 services.entry(id.clone()).or_default().push(finding);
             } else {
                 let subject = finding.subject.as_deref().unwrap_or(Problem::THIS_NODE);
-                engine.push(Problem::new(Code::DockerObjectInvalid, subject, finding.text));
+                engine.push(Problem::new(
+                    Code::DockerObjectInvalid,
+                    Subject::local(subject),
+                    finding.text,
+                ));
             }
         }
         let lost = self.node.lost_declarations().into_iter();
-        engine.extend(lost.map(|(name, text)| {
-            Problem::new(Code::DeclarationLost, format!("service {name}"), text)
-        }));
-        let refused = self.node.refused().into_iter();
         engine.extend(
-            refused.map(|it| {
-                Problem::new(Code::NeedsManager, it.subject, it.reason).remedy(it.remedy)
+            lost.map(|(name, text)| {
+                Problem::new(Code::DeclarationLost, Subject::service(name), text)
             }),
         );
+        let refused = self.node.refused().into_iter();
+        engine.extend(refused.map(|it| {
+            Problem::new(Code::NeedsManager, Subject::local(it.subject), it.reason)
+                .remedy(it.remedy)
+        }));
         let tasks = self.node.state().tasks.keys();
         let containers = tasks.filter_map(|id| {
             Some((id.clone(), self.node.why_waiting(id).or_else(|| self.health.failure(id))?))

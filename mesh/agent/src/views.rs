@@ -210,9 +210,11 @@ impl Facts {
         problems.extend(self.limit_problems());
         problems.extend(self.reasons.tasks.iter().map(|(id, reason)| {
             let task = self.cx.snapshot.tasks.get(id);
-            let name =
-                task.map_or_else(|| id.to_string(), |view| self.cx.snapshot.task_name(&view.task));
-            Problem::new(Code::TaskFailed, format!("task {name}"), reason)
+            let subject = task.map_or_else(
+                || portolan_api::Subject::task(id.as_str()),
+                |view| base::task_subject(&self.cx.snapshot, &view.task),
+            );
+            Problem::new(Code::TaskFailed, subject, reason)
         }));
         problems.extend(self.member_problems());
         problems.extend(self.swarm_problems());

@@ -1,10 +1,15 @@
 //! Events, and the history of a whole cluster.
 
+mod jobs;
+mod outage;
+
 use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
 use crate::Unanswered;
+
+pub use outage::Outage;
 
 /// The greatest difference between the times at which two nodes report one event. Their clocks may differ.
 pub const SAME_EVENT_MS: u64 = 30_000;
@@ -37,6 +42,41 @@ pub struct Event {
     /// The earlier events of the same kind for which this one stands too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repeats: Option<Repeats>,
+    /// How a task has ended, if its node knows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exit: Option<TaskExit>,
+    /// How a service has lost its last task, at the beginning of an outage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub loss: Option<Loss>,
+    /// The parts of an outage's summary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outage: Option<Box<Outage>>,
+}
+
+/// The way in which a task has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TaskExit {
+    /// Docker or an operator stopped it.
+    Stopped,
+    /// Its program exited by itself with code 0, as a job does.
+    Completed,
+    /// Any other way, including those of later versions.
+    #[serde(other)]
+    Failed,
+}
+
+/// The way in which a service has lost its last task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Loss {
+    /// The task's node stopped answering, or is leaving.
+    Node,
+    /// The task of a service without ports ended, and the Swarm wants it to run. Only managers can tell that from a finished job.
+    Wanted,
+    /// Any other way, including those of later versions.
+    #[serde(other)]
+    Task,
 }
 
 /// The clients that came while a service had no task.
@@ -128,6 +168,16 @@ impl Event {
         [&self.code, &self.subject, self.problem.as_ref().unwrap_or(text)].map(String::clone)
     }
 
+    /// Returns the number of events for which this one stands.
+    pub fn count(&self) -> u64 {
+        self.repeats.map_or(1, |repeats| repeats.count)
+    }
+
+    /// Returns the time of the first of them.
+    pub fn first_ms(&self) -> u64 {
+        self.repeats.map_or(self.time_ms, |repeats| repeats.first_ms)
+    }
+
     /// Returns the text with its figures.
     pub fn line(&self) -> String {
         let lasted = self.lasted_ms.map(|ms| format!(" after {}", time_span(ms)));
@@ -146,9 +196,8 @@ impl Event {
 impl EventFilter {
     /// Returns true if an event is selected.
     pub fn selects(&self, event: &Event) -> bool {
-        let first_ms = event.repeats.map_or(event.time_ms, |it| it.first_ms);
         event.time_ms >= self.since_ms
-            && self.until_ms.is_none_or(|until| first_ms <= until)
+            && self.until_ms.is_none_or(|until| event.first_ms() <= until)
             && self.asks_for(&event.names)
     }
 

@@ -82,14 +82,19 @@ pub use diagnosis::{
 };
 pub use encryption::{EncryptionReport, Obstacles, SwitchEncryption, TunnelRow};
 pub use entrances::{EntranceRow, HiddenClients, RestrictionRow};
-pub use events::{AffectedClients, Event, EventFilter, Events, Repeats, SAME_EVENT_MS, time_span};
+pub use events::{
+    AffectedClients, Event, EventFilter, Events, Loss, Outage, Repeats, SAME_EVENT_MS, TaskExit,
+    time_span,
+};
 pub use identity::{
     DemoteNode, HiddenSigner, IdentityList, IdentityRow, IssuedToken, NamedNode, NewToken,
     RemoveNode, RestrictWorkers, Revoked, Signed, SwitchToIdentities,
 };
 pub use map::{CallVerdict, ClusterMap, MapRow, NodeMap};
 pub use ports::{ClosedPorts, FailedStep, NodePorts, TestedPort, UntestedPort};
-pub use problem::{ClusterProblems, Code, Problem, ReportedProblem, Severity, Unanswered};
+pub use problem::{
+    About, ClusterProblems, Code, Problem, ReportedProblem, Severity, Subject, Unanswered,
+};
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,
     TraceVerdict, TracedFrontend,

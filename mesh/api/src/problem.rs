@@ -1,6 +1,8 @@
 //! Problems as values, and the problems of a whole cluster.
 
+mod causes;
 mod code;
+mod subject;
 
 use std::fmt;
 
@@ -10,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use code::DedupKey;
 
 pub use code::Code;
+pub use subject::{About, Subject};
 
 /// A fault that a node has noticed.
 ///
@@ -27,6 +30,12 @@ pub struct Problem {
     pub observed: String,
     /// The action that ends the problem, or the command that tells more. Never empty.
     pub remedy: String,
+    /// The subject as values. Agents of 0.6 send none, so read [`Self::about`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub about: Option<About>,
+    /// The nodes whose failure would explain the problem, if all of them have failed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub depends_on: Vec<String>,
 }
 
 /// The weight of a problem. Errors sort first.
@@ -43,7 +52,7 @@ pub enum Severity {
 /// The answer to `portolan problems`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterProblems {
-    /// The problems, each once, the most important first.
+    /// The problems, each once, the most important first. Consequences follow their cause.
     pub problems: Vec<ReportedProblem>,
     /// The nodes that have answered, the asked one first.
     pub answered: Vec<String>,
@@ -59,6 +68,9 @@ pub struct ReportedProblem {
     pub problem: Problem,
     /// The names of all nodes that report it.
     pub nodes: Vec<String>,
+    /// The index of its cause in [`ClusterProblems::problems`], if it is a consequence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caused_by: Option<usize>,
 }
 
 /// A member that has not told its problems.
@@ -75,13 +87,16 @@ impl Problem {
     pub const THIS_NODE: &str = "this node";
 
     /// Creates a problem with the general remedy of its code.
-    pub fn new(code: Code, subject: impl Into<String>, observed: impl Into<String>) -> Self {
+    pub fn new(code: Code, subject: impl Into<Subject>, observed: impl Into<String>) -> Self {
+        let Subject { text, about } = subject.into();
         Self {
             code: code.name().to_owned(),
             severity: code.severity(),
-            subject: subject.into(),
+            subject: text,
             observed: observed.into(),
             remedy: code.remedy(Deployment::current()).to_owned(),
+            about: Some(about),
+            depends_on: Vec::new(),
         }
     }
 
@@ -99,6 +114,17 @@ impl Problem {
     #[must_use]
     pub fn remedy(self, remedy: impl Into<String>) -> Self {
         Self { remedy: remedy.into(), ..self }
+    }
+
+    /// Sets [`Self::depends_on`].
+    #[must_use]
+    pub fn depending_on(self, nodes: impl IntoIterator<Item = String>) -> Self {
+        Self { depends_on: nodes.into_iter().collect(), ..self }
+    }
+
+    /// Returns the objects that the problem concerns.
+    pub fn about(&self) -> About {
+        self.about.clone().unwrap_or_else(|| About::from_text_of_0_6(&self.subject))
     }
 
     /// Returns true if the severity is [`Severity::Error`].
@@ -126,7 +152,7 @@ impl Problem {
     fn key(&self) -> (String, String, String) {
         let observed = match Code::named(&self.code).map(Code::dedup_key) {
             Some(DedupKey::Subject) => String::new(),
-            Some(DedupKey::Text) | None => without_durations(&self.observed),
+            Some(DedupKey::Text) | None => self.observed.clone(),
         };
         (self.code.clone(), self.subject.clone(), observed)
     }
@@ -167,31 +193,19 @@ impl ClusterProblems {
                         match all.problems.get_mut(place) {
                             Some(known) if known.nodes.last() == Some(&node) => {}
                             Some(known) => known.nodes.push(node.clone()),
-                            None => all
-                                .problems
-                                .push(ReportedProblem { problem, nodes: vec![node.clone()] }),
+                            None => all.problems.push(ReportedProblem {
+                                problem,
+                                nodes: vec![node.clone()],
+                                caused_by: None,
+                            }),
                         }
                     }
                     all.answered.push(node);
                 }
             }
         }
-        all.problems.sort_by_cached_key(|reported| reported.problem.rank());
-        all
+        Self { problems: causes::group(all.problems), ..all }
     }
-}
-
-/// Removes lengths of time, such as `5 min`, from a text. Other agents send their problems only as text.
-fn without_durations(text: &str) -> String {
-    let mut kept: Vec<&str> = Vec::new();
-    for word in text.split(' ') {
-        let is_unit =
-            ["ms", "s", "min", "h"].contains(&word.trim_end_matches([',', ':', ';', ')']));
-        if !is_unit || kept.pop_if(|last| last.parse::<f64>().is_ok()).is_none() {
-            kept.push(word);
-        }
-    }
-    kept.join(" ")
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::{
 use portolan_command::{
     configuration::configuration, failure::Failure, machine::ThisMachine, output::print,
 };
-use portolan_provider::{FileLabels, Stack, slow_update_warnings};
+use portolan_provider::{FileLabels, Stack, proxy_advice, slow_update_warnings};
 
 use crate::args::CheckArgs;
 
@@ -71,6 +71,9 @@ fn report(file: &Path, is_strict: bool) -> Result<String, Failure> {
     }
     for warning in stack.warnings.iter().chain(&slow_update_warnings(&text, &stack)) {
         let _ = write!(line, "\n{source}: warning: {warning}");
+    }
+    for advice in proxy_advice(&text, &stack) {
+        let _ = write!(line, "\n{source}: advice: {advice}");
     }
     for service in stack.services.iter().filter(|it| it.allow.is_empty()) {
         if let Some(address) = service.ports.iter().find_map(|port| port.address) {

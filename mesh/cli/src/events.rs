@@ -4,13 +4,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use jiff::{Timestamp, ZonedDateTime, civil, tz::TimeZone};
-use portolan_api::{Event, Events, SAME_EVENT_MS};
+use portolan_api::{Event, Events, SAME_EVENT_MS, time_span};
 use portolan_command::{
     client::Client,
     failure::Failure,
     options::{Format, Listing},
     output::{complain, print, show},
-    table::shorten,
+    table::{Table, shorten},
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -19,6 +19,8 @@ const DAY_MS: u64 = 86_400_000;
 /// The pause between two questions of `--follow`, and the time by which an event may be recorded after it has happened.
 const FOLLOW_PAUSE: Duration = Duration::from_secs(2);
 const LATE_MS: u64 = 150_000;
+/// The codes of the events, apart from problems, on which nodes may disagree.
+const OPINIONS: [&str; 4] = ["outage_began", "outage_ended", "outage_summary", "address_moved"];
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
@@ -34,6 +36,9 @@ pub(crate) struct EventsArgs {
     /// Keep printing new events. JSON then has one event on each line
     #[arg(short, long)]
     follow: bool,
+    /// Show only the outages, one row for each
+    #[arg(long, conflicts_with = "follow")]
+    outages: bool,
     #[command(flatten)]
     listing: Listing,
 }
@@ -96,20 +101,7 @@ pub(crate) async fn run(
         }
         has_answered = true;
         if !args.follow {
-            show(args.listing.format, &answer, |all| match all.events.as_slice() {
-                [] => format!(
-                    "No events{} from {} to {}\n",
-                    args.what.as_ref().map(|it| format!(" of {it}")).unwrap_or_default(),
-                    local(since),
-                    local(until.unwrap_or(asked))
-                ),
-                events => {
-                    // The sort is stable, so a summary stays before the first event of its outage.
-                    let mut lines: Vec<&Event> = all.outages.iter().chain(events).collect();
-                    lines.sort_by_key(|event| event.time_ms);
-                    lines.into_iter().map(|event| line(event, &all.answered)).collect()
-                }
-            })?;
+            list(args, answer, (since, until.unwrap_or(asked)))?;
             complain(&warnings);
             return Ok(());
         }
@@ -131,6 +123,58 @@ pub(crate) async fn run(
     Ok(())
 }
 
+/// Prints the events or the outages of a period.
+fn list(args: &EventsArgs, mut all: Events, (since, until): (u64, u64)) -> Result<(), Failure> {
+    if args.outages {
+        all.events.clear();
+    } else if args.what.is_none() && matches!(args.listing.format, Format::Table) {
+        all.fold_job_runs();
+    }
+
+    show(args.listing.format, &all, |all| {
+        if all.events.is_empty() && all.outages.is_empty() {
+            let kind = if args.outages { "outages" } else { "events" };
+            let what = args.what.as_ref().map(|it| format!(" of {it}")).unwrap_or_default();
+            return format!("No {kind}{what} from {} to {}\n", local(since), local(until));
+        }
+        if args.outages {
+            return outage_table(&all.outages);
+        }
+        // The sort is stable, so a summary stays before the first event of its outage.
+        let mut lines: Vec<&Event> = all.outages.iter().chain(&all.events).collect();
+        lines.sort_by_key(|event| event.time_ms);
+        lines.into_iter().map(|event| line(event, &all.answered)).collect()
+    })
+}
+
+fn outage_table(summaries: &[Event]) -> String {
+    let mut table = Table::new(["SERVICE", "START", "LENGTH", "HELD", "FAILED", "LIKELY CAUSE"]);
+    for summary in summaries {
+        let start = local(summary.time_ms);
+        let Some(outage) = &summary.outage else {
+            // An agent of 0.6 sends only the text.
+            let [length, held, failed] = Default::default();
+            table.row([summary.subject.clone(), start, length, held, failed, summary.text.clone()]);
+            continue;
+        };
+
+        let gaps =
+            if outage.gaps > 1 { format!(" in {} gaps", outage.gaps) } else { String::new() };
+        let length = match outage.length_ms.map(time_span) {
+            _ if !outage.has_ended => "ongoing".to_owned(),
+            None => "unknown".to_owned(),
+            Some(length) if outage.is_held => format!("{length}{gaps} (held)"),
+            Some(length) => length + &gaps,
+        };
+        let [held, failed] = match outage.clients {
+            Some(clients) => [clients.held, clients.failed].map(|count| count.to_string()),
+            None => ["-", "-"].map(str::to_owned),
+        };
+        table.row([outage.service.clone(), start, length, held, failed, outage.cause.clone()]);
+    }
+    table.render()
+}
+
 /// Returns false once the other end of standard output is closed, as in `portolan events --follow | head`.
 fn has_reader() -> bool {
     let out = std::io::stdout();
@@ -149,8 +193,10 @@ fn is_same(old: &Event, new: &Event) -> bool {
 
 /// Formats an event. Names the nodes that have seen it, unless all have, or it says so itself.
 fn line(event: &Event, answered: &[String]) -> String {
+    // A node that is cut off has its own view of problems, outages and addresses, even if these name it.
+    let is_opinion = event.problem.is_some() || OPINIONS.contains(&event.code.as_str());
     let is_plain = event.seen_by.len() >= answered.len()
-        || event.seen_by.iter().all(|it| event.names.contains(it));
+        || !is_opinion && event.seen_by.iter().all(|it| event.names.contains(it));
     let seen = if is_plain || event.clients.is_some() {
         String::new()
     } else {
@@ -245,6 +291,18 @@ mod tests {
     }
 
     #[test]
+    fn the_failure_that_only_a_cut_off_node_has_seen_names_that_node() {
+        let event = Event {
+            problem: Some("address_failed".into()),
+            names: vec!["192.0.2.100".into(), "n3".into()],
+            seen_by: vec!["n3".into()],
+            ..Event::default()
+        };
+        let answered = ["n1", "n2", "n3"].map(str::to_owned);
+        assert!(line(&event, &answered).ends_with("(seen by n3)\n"));
+    }
+
+    #[test]
     fn an_end_that_is_still_ahead_is_today() {
         let daily = |unix_ms| Some(Moment { unix_ms, is_daily: true });
         let listing = Listing { format: Format::Table };
@@ -253,6 +311,7 @@ mod tests {
             since: daily(DAY_MS),
             until: daily(60_000),
             follow: false,
+            outages: false,
             listing,
         };
         assert_eq!(args.span(), (DAY_MS, Some(DAY_MS + 60_999)));

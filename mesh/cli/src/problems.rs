@@ -1,8 +1,8 @@
 //! Formats the problems of a whole cluster.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeSet, fmt::Write as _};
 
-use portolan_api::ClusterProblems;
+use portolan_api::{ClusterProblems, Code, ReportedProblem};
 use portolan_command::{
     failure::Failure,
     table::{Paint, count, shorten},
@@ -13,31 +13,69 @@ const NAMED: usize = 8;
 
 pub(super) fn screen(all: &ClusterProblems, paint: Paint) -> String {
     let mut text = String::new();
-    for reported in &all.problems {
-        let problem = &reported.problem;
-        let title = format!("{} {}", problem.severity.word(), problem.code);
-        let title = if problem.is_error() { paint.bad(&title) } else { paint.title(&title) };
-        let _ = writeln!(text, "{title}, reported by {}", shorten(&reported.nodes, NAMED));
-        let _ = writeln!(text, "  {}: {}", problem.subject, problem.observed);
-        let _ = writeln!(text, "  Remedy: {}\n", problem.remedy);
+    for (index, reported) in all.problems.iter().enumerate() {
+        if reported.caused_by.is_none() {
+            let effects = all.problems.iter().filter(|other| other.caused_by == Some(index));
+            entry(&mut text, reported, &effects.collect::<Vec<_>>(), paint);
+        }
     }
-    if !all.unanswered.is_empty() {
-        let title = format!("No answer from {}", count(all.unanswered.len(), "member"));
+
+    let is_down = |node: &String| {
+        let mut problems = all.problems.iter().map(|reported| &reported.problem);
+        problems.any(|it| it.is(Code::MemberDown) && it.about().node.as_ref() == Some(node))
+    };
+    let (down, unexplained): (Vec<_>, Vec<_>) =
+        all.unanswered.iter().partition(|member| is_down(&member.node));
+    if !unexplained.is_empty() {
+        let title = format!("No answer from {}", count(unexplained.len(), "member"));
         let _ = writeln!(text, "{}", paint.bad(&title));
-        for member in &all.unanswered {
+        for member in unexplained {
             let _ = writeln!(text, "  {}", member.reason);
         }
         text.push('\n');
     }
+
     let (errors, nodes) = (errors(all), count(all.answered.len(), "node"));
     let _ = match all.problems.len() {
-        0 => writeln!(text, "{} on {nodes}", paint.good("No problems")),
+        0 => write!(text, "{} on {nodes}", paint.good("No problems")),
         problems => {
             let warnings = count(problems - errors, "warning");
-            writeln!(text, "{} and {warnings} on {nodes}", count(errors, "error"))
+            write!(text, "{} and {warnings} on {nodes}", count(errors, "error"))
         }
     };
-    text
+    let causes = all.problems.iter().filter(|reported| reported.caused_by.is_none()).count();
+    if causes < all.problems.len() {
+        let _ = write!(text, ", with {}", count(causes, "cause"));
+    }
+    if !down.is_empty() {
+        let names: Vec<&String> = down.iter().map(|member| &member.node).collect();
+        let _ = write!(text, "; no answer from {}", shorten(&names, NAMED));
+    }
+    text + "\n"
+}
+
+/// Adds a problem with its consequences. Each affected object gets one line.
+fn entry(text: &mut String, cause: &ReportedProblem, effects: &[&ReportedProblem], paint: Paint) {
+    let problem = &cause.problem;
+    let title = format!("{} {}", problem.severity.word(), problem.code);
+    let title = if problem.is_error() { paint.bad(&title) } else { paint.title(&title) };
+    let _ = writeln!(text, "{title}, reported by {}", shorten(&cause.nodes, NAMED));
+    let _ = writeln!(text, "  {}: {}", problem.subject, problem.observed);
+    let _ = writeln!(text, "  Remedy: {}", problem.remedy);
+
+    let mut described = BTreeSet::from([problem.about()].map(|it| (it.node, it.service)));
+    let mut codes = BTreeSet::new();
+    for effect in effects.iter().map(|effect| &effect.problem) {
+        let about = effect.about();
+        if described.insert((about.node, about.service)) {
+            let _ = writeln!(text, "  Consequence: {}: {}", effect.subject, effect.observed);
+        }
+        codes.insert(effect.code.as_str());
+    }
+    if !codes.is_empty() {
+        let _ = writeln!(text, "  Also reported as: {}", Vec::from_iter(codes).join(", "));
+    }
+    text.push('\n');
 }
 
 /// Fails if a node reports an error.
@@ -48,4 +86,41 @@ pub(super) fn without_errors(all: &ClusterProblems) -> Result<(), Failure> {
 
 fn errors(all: &ClusterProblems) -> usize {
     all.problems.iter().filter(|reported| reported.problem.is_error()).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use portolan_api::{Problem, Subject};
+
+    use super::*;
+
+    #[test]
+    fn a_dead_node_is_one_entry() {
+        let on_n3 = |problem: Problem| problem.depending_on(["n3".to_owned()]);
+        let port = Subject::local("port 80/tcp").of_service(Some("db"));
+        let problems = vec![
+            on_n3(Problem::new(
+                Code::ServiceOnLastResort,
+                Subject::service("db"),
+                "it has no task",
+            )),
+            Problem::new(Code::ClientsFail, port, "all fail"),
+            Problem::new(Code::NodeSilent, Subject::node("n3"), "it does not answer"),
+            Problem::new(Code::MemberDown, Subject::member("n3", None), "it is down")
+                .remedy("start it"),
+        ];
+        let answers = [("n1".into(), Ok(problems)), ("n3".into(), Err("timeout".into()))];
+        assert_eq!(
+            screen(&ClusterProblems::merge(answers), Paint::never()).lines().collect::<Vec<_>>(),
+            [
+                "error member_down, reported by n1",
+                "  member n3: it is down",
+                "  Remedy: start it",
+                "  Consequence: service db: it has no task",
+                "  Also reported as: clients_fail, node_silent, service_on_last_resort",
+                "",
+                "4 errors and 0 warnings on 1 node, with 1 cause; no answer from n3",
+            ]
+        );
+    }
 }

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
+use portolan_model::{Explain, Mistake};
+
 use super::{
     ConfigProblem,
     key::{ConfigKey, Shape},
@@ -85,13 +87,11 @@ impl Fault {
         Self { message: message.into(), remedy: remedy.into() }
     }
 
-    /// Converts an error of another crate. If its text has the form `what is wrong; what to do
-    /// about it`, the last part becomes the remedy.
-    pub(crate) fn of(error: &impl fmt::Display) -> Self {
+    /// Converts an error of another crate.
+    pub(crate) fn of(error: &impl Explain) -> Self {
+        let Mistake { message, remedy } = error.explain();
         // The text may quote user input with line breaks, but a problem must fit on one line.
-        let text = error.to_string().replace(char::is_control, " ");
-        let (message, remedy) = text.rsplit_once("; ").unwrap_or((&text, "give another one"));
-        Self::new(message, remedy)
+        Self::new(message.replace(char::is_control, " "), remedy)
     }
 
     pub(crate) fn at(self, place: impl Into<String>) -> ConfigProblem {

@@ -3,7 +3,7 @@
 use std::{io, net::IpAddr, path::Path};
 
 use portolan_gossip::Keyring;
-use portolan_model::with_causes;
+use portolan_model::{Mistake, with_causes};
 
 use super::layer::Fault;
 
@@ -48,11 +48,11 @@ pub(crate) fn check_key_file(machine: &impl Machine, file: &Path) -> Result<(), 
         ));
     }
     Keyring::parse(&text).map(|_| ()).map_err(|error| {
-        let message = format!("{shown}: {}", with_causes(&error));
-        match message.rsplit_once("; ") {
-            Some((message, remedy)) => Fault::new(message, remedy),
-            None => Fault::new(message, format!("create a new one with `portolan keygen {shown}`")),
-        }
+        let Mistake { message, remedy } = error.mistake_in_file().unwrap_or_else(|| {
+            let remedy = format!("create a new one with `portolan keygen {shown}`");
+            Mistake::new(with_causes(&error), remedy)
+        });
+        Fault::new(format!("{shown}: {message}"), remedy)
     })
 }
 

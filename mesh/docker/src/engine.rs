@@ -78,9 +78,7 @@ pub enum EngineError {
         message: String,
     },
     /// The engine did not answer in time.
-    #[error(
-        "the Docker engine has not answered {path} for {} s; if this continues, restart the engine", .after.as_secs()
-    )]
+    #[error("the Docker engine has not answered {path} for {} s", .after.as_secs())]
     Silent {
         /// The requested path.
         path: String,

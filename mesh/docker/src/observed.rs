@@ -134,6 +134,8 @@ pub struct SwarmService {
     pub is_rolled_back: bool,
     /// True if an update stops the only replica before it starts the next one.
     pub stops_only_replica: bool,
+    /// True if its tasks can write to a named volume or to a path of their node.
+    pub has_writable_volume: bool,
     /// True if the Swarm replaces no task that has ended, as for a migration or a backup.
     pub runs_once: bool,
     /// The image of its tasks.
@@ -171,6 +173,11 @@ pub struct SwarmPort {
 }
 
 impl SwarmService {
+    /// Returns true if the Swarm wants tasks, and replaces those that fail.
+    pub fn should_keep_running(&self) -> bool {
+        self.wanted > Some(0) && !self.runs_once
+    }
+
     /// Returns the ports that Swarm's mesh serves on every node, such as `80/tcp`.
     pub fn mesh_ports(&self) -> impl Iterator<Item = String> {
         let ports = self.assigned.iter().filter(|port| !port.host && port.published > 0);
@@ -258,6 +265,8 @@ pub struct SwarmNode {
     pub ready: bool,
     /// The time at which the node joined, in Unix milliseconds.
     pub created_ms: u64,
+    /// The time of its last change. The Swarm also stores a node again when its engine connects, as after a boot.
+    pub updated_ms: u64,
 }
 
 impl SwarmNode {

@@ -1,36 +1,36 @@
-//! The labels by which Traefik's Swarm provider finds a service.
+//! What a Swarm's services mean to a reverse proxy, such as Traefik with its Swarm provider.
 
-use crate::observed::SwarmService;
+use portolan_provider::{BehindProxy, Deployed};
+
+use crate::observed::{Observed, SwarmService};
+
+impl Observed {
+    /// Returns the Swarm's services that are behind a proxy.
+    pub fn behind_proxy(&self) -> impl Iterator<Item = (&SwarmService, BehindProxy)> {
+        let deployed: Vec<Deployed> = self.services.iter().map(SwarmService::deployed).collect();
+        let found = self.services.iter().zip(BehindProxy::find(&deployed));
+        found.filter_map(|(service, behind)| Some((service, behind?)))
+    }
+}
 
 impl SwarmService {
     /// Returns what the service lacks, if it has labels for Traefik that make it call the tasks' own addresses.
     pub fn lack_for_traefik(&self) -> Option<&'static str> {
-        // Traefik ignores the case of names.
-        let labels = self.labels.iter().filter_map(|(name, text)| {
-            Some((name.to_ascii_lowercase().strip_prefix("traefik.")?.to_owned(), text))
-        });
-        let labels: Vec<(String, &String)> = labels.collect();
-        let avoids_tasks = |(name, text): &(String, &String)| match name.as_str() {
-            "enable" => !is_true(text),
-            "swarm.lbswarm" | "docker.lbswarm" => is_true(text) && !self.dnsrr,
-            _ => name.ends_with(".loadbalancer.server.url"),
-        };
-        if labels.is_empty() || labels.iter().any(avoids_tasks) {
-            None
-        } else if self.dnsrr {
-            Some("`endpoint_mode: vip` and Traefik's label `lbswarm`")
-        } else if labels.iter().any(|(name, _)| name.starts_with("docker.")) {
-            // Traefik drops a service that has labels of both kinds.
-            Some("the label `traefik.docker.lbswarm=true`")
-        } else {
-            Some("the label `traefik.swarm.lbswarm=true`")
+        portolan_provider::lack_for_traefik(&self.labels, self.dnsrr)
+    }
+
+    fn deployed(&self) -> Deployed {
+        Deployed {
+            name: self.name.clone(),
+            labels: self.labels.clone().into_iter().collect(),
+            networks: self.networks.iter().map(|(id, _)| id.clone()).collect(),
+            targets: self.ports.iter().map(|port| port.target).collect(),
+            is_job: !self.should_keep_running(),
+            is_dnsrr: self.dnsrr,
+            stops_only_replica: self.stops_only_replica,
+            has_writable_volume: self.has_writable_volume,
         }
     }
-}
-
-/// Accepts the same words as Go's `strconv.ParseBool`.
-fn is_true(text: &str) -> bool {
-    ["1", "t", "T", "true", "True", "TRUE"].contains(&text)
 }
 
 #[cfg(test)]

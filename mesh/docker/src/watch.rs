@@ -162,7 +162,7 @@ impl Watcher {
                 biased;
                 event = events.next() => match event {
                     Ok(event) => {
-                        tracing::trace!(?event, "the Docker engine reported an event");
+                        tracing::debug!(change = ?event.change, "Docker event");
                         for question in memory.event(&event, Instant::now()) {
                             reading.ask(question);
                         }

@@ -14,6 +14,7 @@ use std::{
 };
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use portolan_model::Mistake;
 use sha2::{Digest, Sha256};
 
 /// The maximum number of keys in a ring.
@@ -119,12 +120,10 @@ pub struct KeyEntry {
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The text is not a key.
-    #[error(
-        "not a key; give 32 bytes as 44 characters of base64 or 64 of hexadecimal, or make one with `portolan keygen`"
-    )]
+    #[error("{}", bad_format())]
     Format,
     /// The key consists of zeros only.
-    #[error("the key is all zeros; make one with `portolan keygen`")]
+    #[error("{}", all_zeros())]
     Zero,
     /// The text is not a key id.
     #[error("not a key id; give the 8 hexadecimal digits that the list of keys shows")]
@@ -138,12 +137,10 @@ pub enum KeyError {
         source: Box<KeyError>,
     },
     /// The key file has no key.
-    #[error(
-        "the file contains no key; write one per line, the primary first, or make one with `portolan keygen`"
-    )]
+    #[error("{}", no_key())]
     Empty,
     /// The ring is full.
-    #[error("the ring holds {MAX_KEYS} keys; remove one that no node uses any more")]
+    #[error("{}", ring_full())]
     TooMany,
     /// The ring already has this key.
     #[error("key {0} is already in the ring")]
@@ -186,6 +183,45 @@ pub enum KeyError {
     /// The driver has ended.
     #[error("gossip has ended")]
     Ended,
+}
+
+impl KeyError {
+    /// Returns the message and the remedy of an error in the text of a key file, if it has a remedy.
+    pub fn mistake_in_file(&self) -> Option<Mistake> {
+        match self {
+            Self::Format => Some(bad_format()),
+            Self::Zero => Some(all_zeros()),
+            Self::Empty => Some(no_key()),
+            Self::TooMany => Some(ring_full()),
+            Self::Line { source, .. } => {
+                let Mistake { message, remedy } = source.mistake_in_file()?;
+                Some(Mistake::new(format!("{self}: {message}"), remedy))
+            }
+            _ => None,
+        }
+    }
+}
+
+fn bad_format() -> Mistake {
+    Mistake::new(
+        "not a key",
+        "give 32 bytes as 44 characters of base64 or 64 of hexadecimal, or make one with `portolan keygen`",
+    )
+}
+
+fn all_zeros() -> Mistake {
+    Mistake::new("the key is all zeros", "make one with `portolan keygen`")
+}
+
+fn no_key() -> Mistake {
+    Mistake::new(
+        "the file contains no key",
+        "write one per line, the primary first, or make one with `portolan keygen`",
+    )
+}
+
+fn ring_full() -> Mistake {
+    Mistake::new(format!("the ring holds {MAX_KEYS} keys"), "remove one that no node uses any more")
 }
 
 /// The keys of a node, the primary first.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use portolan_model::{Explain, Mistake};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -45,23 +46,38 @@ pub struct Token {
 
 /// An error of a token. No message contains the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum TokenError {
     /// The text does not begin as a token does.
-    #[error("not a join token, which begins with {PREFIX}; get one with `portolan join-token`")]
     Other,
     /// The checksum or a field is wrong.
-    #[error("the join token is incomplete or has a typing error; copy it again")]
     Damaged,
     /// The issuer has no such token.
-    #[error(
-        "the join token was used before, has expired or was revoked; get a new one with `portolan join-token`"
-    )]
     Spent,
     /// The issuer has too many tokens.
-    #[error(
-        "this node has {MAX_OPEN} open tokens; revoke them with `portolan join-token --revoke`"
-    )]
     TooMany,
+}
+
+impl Explain for TokenError {
+    fn explain(&self) -> Mistake {
+        match self {
+            Self::Other => Mistake::new(
+                format!("not a join token, which begins with {PREFIX}"),
+                "get one with `portolan join-token`",
+            ),
+            Self::Damaged => {
+                Mistake::new("the join token is incomplete or has a typing error", "copy it again")
+            }
+            Self::Spent => Mistake::new(
+                "the join token was used before, has expired or was revoked",
+                "get a new one with `portolan join-token`",
+            ),
+            Self::TooMany => Mistake::new(
+                format!("this node has {MAX_OPEN} open tokens"),
+                "revoke them with `portolan join-token --revoke`",
+            ),
+        }
+    }
 }
 
 impl Token {

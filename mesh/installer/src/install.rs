@@ -152,6 +152,10 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     }
 
     ports::show(&manager, &nodes, &reports).await?;
+    if let Some(hint) = slow_updates::host_mode_hint(&swarm.0).filter(|_| installed.is_none()) {
+        say("");
+        say(&hint);
+    }
     show_problems(&fit, &reports);
     if let Some(warning) = drained_nodes::warning(&nodes, &swarm) {
         say("");

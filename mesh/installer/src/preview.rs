@@ -261,6 +261,7 @@ impl Preview<'_> {
         notes.extend(dns_warning(wanted));
         notes.extend(self.restrictions.iter().cloned());
         notes.extend(self.slow_updates.iter().map(|warning| format!("Note: {warning}.")));
+        notes.extend(crate::slow_updates::host_mode_hint(&self.swarm.0));
         notes.extend(self.encryption_notes());
         notes.extend(self.args.restrict_workers.then(|| "The workers would be restricted, unless their agents declare something. Only the installation finds that out.".to_owned()));
         notes.extend(drained_nodes::warning(self.nodes, self.swarm));

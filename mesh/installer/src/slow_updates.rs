@@ -1,10 +1,13 @@
-//! Finds the Swarm's services whose updates make clients wait for a health check.
+//! Finds the Swarm's services whose updates make clients wait for a health check, or lose a proxy's requests.
 
-use portolan_docker::{DesiredState, Observed, observed::HealthConfig};
+use portolan_docker::{
+    DesiredState, Observed,
+    observed::{HealthConfig, SwarmPort},
+};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::manager::Manager;
+use crate::{lines::printable, manager::Manager};
 
 /// The number of services that are named.
 const SHOWN: usize = 5;
@@ -28,19 +31,38 @@ pub(super) async fn warnings(
         };
         let of_image = health_config(manager, &swarm.image).await.unwrap_or_default();
         if let Some(times) = swarm.health_config.times(&of_image) {
-            warnings.extend(service.slow_update_warning(times.first_delay_s(version)));
+            let delay_s = times.first_delay_s(version);
+            warnings.extend(service.slow_update_warning(delay_s, swarm.has_writable_volume));
         }
+    }
+    for (swarm, behind_proxy) in observed.behind_proxy() {
+        let has_health_check = match health_config(manager, &swarm.image).await {
+            Some(of_image) => Some(swarm.health_config.times(&of_image).is_some()),
+            None => swarm.health_config.times(&HealthConfig::default()).map(|_| true),
+        };
+        warnings.extend(behind_proxy.advice(&swarm.name, has_health_check));
     }
     warnings.sort();
     if warnings.len() > SHOWN {
         let more = warnings.split_off(SHOWN).len();
-        warnings.push(format!("the same holds for {more} more; `portolan explain SERVICE` tells it after the installation"));
+        warnings.push(format!("there is similar advice for {more} more; `portolan explain SERVICE` shows it after the installation"));
     }
     warnings
 }
 
-/// Returns the health check of an image. This manager may lack the image, and `portolan explain` then tells it later.
+/// Points the owners of a proxy in host mode to the manual. Portolan leaves such ports to Docker.
+pub(super) fn host_mode_hint(observed: &Observed) -> Option<String> {
+    let is_web = |port: &SwarmPort| port.host && [80, 443].contains(&port.published);
+    let proxy = observed.services.iter().find(|service| service.ports.iter().any(is_web))?;
+    Some(format!(
+        "Service {} publishes HTTP in host mode, so only the nodes of its tasks answer. In ingress mode all nodes answer, and the fast path keeps the client's address: see docs/deployments.md#move-a-proxy-to-ingress-mode.",
+        printable(&proxy.name)
+    ))
+}
+
+/// Returns the health check of an image, or `None` if this manager lacks the image.
 async fn health_config(manager: &Manager, image: &str) -> Option<HealthConfig> {
     let image: Value = manager.engine.get(&format!("/images/{image}/json")).await.ok()?;
-    HealthConfig::deserialize(image.pointer("/Config/Healthcheck")?).ok()
+    let check = image.pointer("/Config/Healthcheck");
+    Some(check.and_then(|check| HealthConfig::deserialize(check).ok()).unwrap_or_default())
 }

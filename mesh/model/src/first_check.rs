@@ -56,7 +56,11 @@ impl CheckTimes {
 impl Service {
     /// Returns a warning with its remedy if the clients of a published TCP port would wait long for a first health check. Call this only
     /// for a service whose single replica stops before the next one starts.
-    pub fn slow_update_warning(&self, first_delay_s: u32) -> Option<String> {
+    pub fn slow_update_warning(
+        &self,
+        first_delay_s: u32,
+        has_writable_volume: bool,
+    ) -> Option<String> {
         let has_clients = self
             .ports
             .iter()
@@ -64,11 +68,17 @@ impl Service {
         let is_refusing = self.hold_ms.is_some_and(|hold_ms| hold_ms / 1000 <= first_delay_s);
         let refusal =
             if is_refusing { "; its own `hold` ends sooner, so clients are refused" } else { "" };
+        // Two tasks at once could corrupt the data.
+        let other_order = if has_writable_volume {
+            ""
+        } else {
+            ", or use the update order `start-first` on a Swarm"
+        };
         (has_clients && first_delay_s >= LONG_DELAY_S).then(|| {
             format!(
                 "each update leaves service {} without a task for at least {first_delay_s} s, because Docker stops its only replica first, \
-                 and checks the health of the new one only after that time{refusal}; give the health check an interval of 2 s and a start period that covers the start, \
-                 or use the update order `start-first` on a Swarm (docs/deployments.md#with-a-health-check)",
+                 and checks the health of the new one only after that time{refusal}; give the health check an interval of 2 s and a start period that covers the start\
+                 {other_order} (docs/deployments.md#with-a-health-check)",
                 self.name
             )
         })

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use shortfall::{HostService, HostServices, Shortfall};
 
-use crate::{MacAddress, NodeId, Protocol, Snapshot, TUNNEL_RANGE, ipv6_prefix};
+use crate::{Explain, MacAddress, Mistake, NodeId, Protocol, Snapshot, TUNNEL_RANGE, ipv6_prefix};
 
 /// The maximum number of floating addresses of a cluster.
 pub const MAX_ADDRESSES: usize = 32;
@@ -259,18 +259,33 @@ impl AddressView {
 
 /// The error of a text that cannot be a floating address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum AddressError {
     /// The text is no IP address.
-    #[error("'{0}' is not an IP address; write one without a prefix length, such as 192.0.2.100")]
     Syntax(String),
     /// Clients on other machines cannot dial the address.
-    #[error(
-        "{0} is not an address that other machines can dial; choose a free one of your network"
-    )]
     NotUnicast(IpAddr),
     /// The kernel allows no link of this name.
-    #[error("'{0}' is not the name of a link; write one as `ip link` shows it, such as eth1")]
     Link(String),
+}
+
+impl Explain for AddressError {
+    fn explain(&self) -> Mistake {
+        match self {
+            Self::Syntax(text) => Mistake::new(
+                format!("'{text}' is not an IP address"),
+                "write one without a prefix length, such as 192.0.2.100",
+            ),
+            Self::NotUnicast(ip) => Mistake::new(
+                format!("{ip} is not an address that other machines can dial"),
+                "choose a free one of your network",
+            ),
+            Self::Link(text) => Mistake::new(
+                format!("'{text}' is not the name of a link"),
+                "write one as `ip link` shows it, such as eth1",
+            ),
+        }
+    }
 }
 
 /// Parses the name of a link.

@@ -6,6 +6,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::{Explain, Mistake};
+
 /// The id of a node: the first 16 bytes of the SHA-256 of its name. So a name always has the same
 /// id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -65,23 +67,37 @@ impl<'de> Deserialize<'de> for NodeId {
 
 /// The reason why a name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum NameError {
     /// The name is empty. DNS and the user interface need a name.
-    #[error("the name is empty; give 1 to {MAX_NAME} letters, digits, '-', '_' or '.'")]
     Empty,
     /// The name does not fit into one DNS label.
-    #[error("'{0}' is longer than {MAX_NAME} characters; shorten it")]
     TooLong(String),
     /// The name has a character that is not allowed at its position. This is the first one.
-    #[error(
-        "'{name}': '{character}' is not allowed there; use letters, digits, and '-', '_', '.' after the first"
-    )]
     Character {
         /// The whole name.
         name: String,
         /// The invalid character.
         character: char,
     },
+}
+
+impl Explain for NameError {
+    fn explain(&self) -> Mistake {
+        match self {
+            Self::Empty => Mistake::new(
+                "the name is empty",
+                format!("give 1 to {MAX_NAME} letters, digits, '-', '_' or '.'"),
+            ),
+            Self::TooLong(name) => {
+                Mistake::new(format!("'{name}' is longer than {MAX_NAME} characters"), "shorten it")
+            }
+            Self::Character { name, character } => Mistake::new(
+                format!("'{name}': '{character}' is not allowed there"),
+                "use letters, digits, and '-', '_', '.' after the first",
+            ),
+        }
+    }
 }
 
 /// The maximum length of a name, which is that of a DNS label (RFC 1035, section 2.3.4).

@@ -102,6 +102,17 @@ impl Snapshot {
         }
     }
 
+    /// Returns true if a service's clients should be served and are not, or only by a last resort.
+    pub fn is_down(&self, view: &ServiceView) -> bool {
+        self.service_state(view).is_down() && !self.has_stand_in(view)
+    }
+
+    /// Returns true if a service has no healthy task, but a container that is stopping still serves all clients.
+    pub fn has_stand_in(&self, view: &ServiceView) -> bool {
+        self.service_state(view) == ServiceState::NoTask
+            && self.tasks_behind(view).any(|task| task.stands_in(Protocol::Tcp))
+    }
+
     /// Returns the tasks of one service behind a frontend, which may be that of its primary.
     pub fn rotation(&self, view: &ServiceView, route: TaskRoute<'_>) -> Rotation<'_> {
         let TaskRoute { network, protocol, port, is_local } = route;
@@ -285,6 +296,17 @@ impl TaskView {
         Self::is_last_resort,
         Self::may_serve_other_ports,
     ];
+
+    /// Returns the task's place in [`Self::NAME_PREFERENCE`], or `None` if no name may lead to it.
+    pub fn name_rank(&self) -> Option<usize> {
+        let rank = Self::NAME_PREFERENCE.iter().position(|fits| fits(self));
+        rank.filter(|_| self.task.weight > 0)
+    }
+
+    /// Returns false if the task's node has no agent, so that the task may have ended.
+    pub fn is_reported(&self) -> bool {
+        self.standing != Standing::Unattended
+    }
 
     /// Returns true if the task takes new connections at the ports where it listens.
     pub fn is_in_rotation(&self) -> bool {

@@ -15,7 +15,7 @@ use ipnetwork::IpNetwork;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::{Protocol, PublishedPort};
+use crate::{Explain, Mistake, Protocol, PublishedPort};
 pub use directory::{Directory, Workload};
 pub use policy::{Beyond, CompiledPolicy, Grant, NetworkContext, Subnet};
 
@@ -177,22 +177,35 @@ pub struct Rule {
     pub ports: Ports,
 }
 
-/// The reason why a text is no [`Rule`]. The message names the remedy after the semicolon.
+/// The reason why a text is no [`Rule`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum RuleError {
     /// The part before the port is wrong.
-    #[error(
-        "it names no service, pattern or range; write a rule such as db:5432, shop_*, 10.1.0.0/16, [fd00::/8]:443 or internet:443"
-    )]
     Peer,
     /// The range has bits of a host.
-    #[error("{0} is a host address, not a network; write {network}/{prefix} or {ip}", network = .0.network(), prefix = .0.prefix(), ip = .0.ip())]
     Host(IpNetwork),
     /// The part after the colon is wrong.
-    #[error(
-        "it has no valid port; write one from 1 to 65535, as in db:5432, web:8000-8010 or dns:53/udp, and a comma between two rules"
-    )]
     Ports,
+}
+
+impl Explain for RuleError {
+    fn explain(&self) -> Mistake {
+        match self {
+            Self::Peer => Mistake::new(
+                "it names no service, pattern or range",
+                "write a rule such as db:5432, shop_*, 10.1.0.0/16, [fd00::/8]:443 or internet:443",
+            ),
+            Self::Host(range) => Mistake::new(
+                format!("{range} is a host address, not a network"),
+                format!("write {}/{} or {}", range.network(), range.prefix(), range.ip()),
+            ),
+            Self::Ports => Mistake::new(
+                "it has no valid port",
+                "write one from 1 to 65535, as in db:5432, web:8000-8010 or dns:53/udp, and a comma between two rules",
+            ),
+        }
+    }
 }
 
 impl FromStr for Rule {

@@ -380,24 +380,9 @@ impl Service {
         (self.turn, self.spec_version)
     }
 
-    /// Returns true if an operator has declared or removed the service.
-    pub fn is_operators(&self) -> bool {
-        self.turn % 2 == 1
-    }
-
-    /// Returns true if the labels of containers declare the service, and neither a Swarm nor an operator.
-    pub fn is_of_labels(&self) -> bool {
-        self.spec_version < Self::FIRST_OF_SWARM && !self.is_operators()
-    }
-
     /// Returns true if the service has a list of callers, so that its tasks must see their addresses.
     pub fn lists_callers(&self) -> bool {
         self.rules.as_ref().is_some_and(|rules| rules.from.is_some())
-    }
-
-    /// Returns true if a Swarm declares the service.
-    pub const fn is_of_swarm(&self) -> bool {
-        self.spec_version >= Self::FIRST_OF_SWARM
     }
 
     /// Returns true if the service has a list of callers or of destinations.

@@ -28,7 +28,18 @@ pub const BLOCK_LISTS_TABLE: &str = "inet portolan_lists";
 /// Nothing has changed, unless `nft` hangs.
 pub fn apply(script: &str) -> Result<(), Error> {
     debug_assert!(!has_harmful_set(script), "this script can crash an older nft: {script}");
-    let apply = || run(&["-f", "-"], script, Limit::Usual).map(drop);
+    let apply = || {
+        let begin = std::time::Instant::now();
+        let result = run(&["-f", "-"], script, Limit::Usual).map(drop);
+        tracing::debug!(
+            first_command = script.lines().map(str::trim).find(|line| !line.is_empty()).map(|line| line.get(..80).unwrap_or(line)),
+            lines = script.lines().count(),
+            took = ?begin.elapsed(),
+            error = result.as_ref().err().map(tracing::field::display),
+            "nftables transaction"
+        );
+        result
+    };
     match apply() {
         // The release 0.2 may have written the tables with a later version. No `nft` that crashes can delete them.
         Err(error) if is_crash(&error) => {

@@ -7,7 +7,6 @@ use std::{
 };
 
 use portolan_api::TaskLocator;
-use portolan_docker::is_of_swarm;
 use portolan_model::{
     Endpoint, EndpointMode, MacAddress, NetworkName, Service, ServiceId, Snapshot, TaskId, claims,
 };
@@ -234,8 +233,7 @@ impl Node {
 /// addresses it assigns.
 pub(crate) fn swarm_gives_vip(snapshot: &Snapshot, service: &Service, name: &NetworkName) -> bool {
     let network = snapshot.networks.get(name);
-    is_of_swarm(service.spec_version)
-        && network.is_some_and(|view| view.network.own_range.is_some())
+    service.is_of_swarm() && network.is_some_and(|view| view.network.own_range.is_some())
 }
 
 /// The oldest service that has each VIP.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use portolan_api::TaskLocator;
-use portolan_docker::{DesiredState, DesiredTask, NetnsLocation, Origin, is_of_swarm};
+use portolan_docker::{DesiredState, DesiredTask, NetnsLocation, Origin};
 use portolan_model::{NetworkName, Protocol, Service, StandIn, TaskId, TaskState};
 
 use super::{
@@ -176,13 +176,14 @@ impl Node {
         if !self.must_listen_first(task) {
             return Vec::new();
         }
-        // Some tools publish every port for both protocols. A server that has the UDP port may never open the other.
-        let sockets = task.listeners.iter().flat_map(|it| it.ipv6.iter().chain(&it.ipv4_only));
-        let udp: Vec<u16> = sockets.filter(|it| it.0 == Protocol::Udp).map(|it| it.1).collect();
+        // A server that has opened a published UDP port may never use its TCP ports.
+        let mut sockets = task.listeners.iter().flat_map(|it| it.ipv6.iter().chain(&it.ipv4_only));
+        if sockets.any(|(protocol, _)| *protocol == Protocol::Udp) {
+            return Vec::new();
+        }
         let tcp = self.ports_of(task).filter(|port| port.protocol == Protocol::Tcp);
         let targets = tcp.flat_map(|port| port.pairs().map(|(_, target)| target));
-        let targets: Vec<u16> = targets.take(TRIED).collect();
-        if targets.iter().all(|it| udp.contains(it)) { Vec::new() } else { targets }
+        targets.take(TRIED).collect()
     }
 
     /// Returns true if a task has [`Self::awaited_ports`], or may have some once its primary is known.
@@ -221,7 +222,7 @@ impl Node {
 /// Returns true if a container's label names a service of the Swarm although the Swarm did not
 /// start the container.
 fn is_intruder(task: &DesiredTask, service: &Service) -> bool {
-    task.origin == Origin::Engine && is_of_swarm(service.spec_version)
+    task.origin == Origin::Engine && service.is_of_swarm()
 }
 
 fn intruder(task: &DesiredTask, service: &Service) -> Finding {

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use ipnetwork::Ipv4Network;
 use portolan_api::{Applied, Removed};
-use portolan_docker::is_of_swarm;
 use portolan_model::{
     EncodeError, Network, NetworkName, PublishedPort, Record, Remedy, Service, ServiceId,
     ServiceNetwork, Snapshot, Standing,
@@ -381,8 +380,8 @@ impl Node {
         let base = present.clone().or(removed);
         let mut service = Service {
             spec_version: base.as_ref().map_or(0, |s| s.spec_version),
-            // The turn becomes odd: from now on the stack file counts, and labels do not.
-            turn: base.map_or(0, |s| s.turn) | 1,
+            // From now on the stack file counts, and labels do not.
+            turn: portolan_model::ServiceOrigin::Operator.next_turn(base.map_or(0, |s| s.turn)),
             created_ms: present.as_ref().map_or(now_ms, |s| s.created_ms),
             ..wanted.clone()
         };
@@ -432,7 +431,7 @@ impl Node {
 
 /// Returns true if a service is declared by labels of containers.
 fn is_by_labels(service: &Service) -> bool {
-    !service.is_operators() && !is_of_swarm(service.spec_version)
+    service.is_of_labels()
 }
 
 /// Returns the number of ports that all services publish.

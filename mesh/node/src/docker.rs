@@ -147,7 +147,7 @@ impl Node {
             return false;
         }
         // [`Self::follow_containers`] reports containers that claim to be the Swarm's.
-        if !is_of_swarm(view.service.spec_version) {
+        if !view.service.is_of_swarm() {
             let name = &view.service.name;
             let tasks = all.tasks.iter().filter(|t| t.service.as_ref() == Some(id));
             let containers: Vec<&str> = tasks.map(|t| t.name.as_str()).take(NAMED).collect();
@@ -456,8 +456,8 @@ fn shortened(mut service: Service) -> Service {
 fn turn(known: Option<&Service>, origin: Origin) -> u32 {
     let turn = known.map_or(0, |service| service.turn);
     match origin {
-        Origin::Swarm => turn,
-        Origin::Engine => turn.saturating_add(turn % 2),
+        Origin::Swarm => portolan_model::ServiceOrigin::Swarm.next_turn(turn),
+        Origin::Engine => portolan_model::ServiceOrigin::Labels.next_turn(turn),
     }
 }
 

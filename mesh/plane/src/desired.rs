@@ -5,8 +5,8 @@ use std::{cell::OnceCell, net::IpAddr, sync::Arc};
 use portolan_firewall::Clients;
 use portolan_model::{
     Availability, Balancing, ClientLimits, Directory, EndpointMode, INGRESS_NETWORK, Peer, Ports,
-    Protocol, PublishMode, Service, ServiceView, Side, Snapshot, TaskRoute, TaskState, UdpTimeout,
-    Workload, claims,
+    Protocol, PublishMode, ServiceView, Side, Snapshot, TaskRoute, TaskState, UdpTimeout, Workload,
+    claims,
 };
 
 use crate::{
@@ -209,8 +209,7 @@ fn spec(
     };
     let east_west = matches!(frontend.address, FrontendAddress::Vip(..));
     let is_udp = frontend.protocol == Protocol::Udp;
-    let is_swarms = service.spec_version >= Service::FIRST_OF_SWARM
-        && frontend.address == FrontendAddress::Node;
+    let is_swarms = service.is_of_swarm() && frontend.address == FrontendAddress::Node;
     FrontendSpec {
         frontend,
         service: service.id.clone(),

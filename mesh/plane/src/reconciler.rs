@@ -117,6 +117,7 @@ impl<P: DataPlane> Reconciler<P> {
         self.status.unreadable = None;
         let plan = Plan::to_reach(&self.desired, self.synced, &actual);
         let failures = self.plane.apply(&plan);
+        log(self.plane.kind(), &plan, &failures);
         self.status.applied_total += (plan.ops.len() - failures.len().min(plan.ops.len())) as u64;
         self.status.failures.clear();
         self.status.unsupported.clear();
@@ -164,5 +165,33 @@ impl<P: DataPlane> Reconciler<P> {
         let wait = self.last_wait.map_or(FIRST_RETRY, |last| (last * 2).min(LAST_RETRY));
         self.last_wait = Some(wait);
         wait
+    }
+}
+
+/// Logs the operations of a plan, and which of them have failed.
+fn log(plane: crate::PlaneKind, plan: &Plan, failures: &[crate::Failure]) {
+    if !tracing::enabled!(tracing::Level::DEBUG) {
+        return;
+    }
+    let failed: BTreeMap<_, _> = failures.iter().map(|it| (&it.frontend, &it.error)).collect();
+    for op in &plan.ops {
+        let frontend = op.frontend();
+        match (op, failed.get(frontend)) {
+            (_, Some(error)) => {
+                tracing::debug!(%plane, %frontend, reason = with_causes(*error), "frontend was not updated");
+            }
+            (Op::Remove(_), None) => tracing::debug!(%plane, %frontend, "frontend was removed"),
+            (Op::Upsert(spec), None) => {
+                let backends = spec.backends.iter().map(|it| (&it.name, it.state, it.weight));
+                tracing::debug!(
+                    %plane,
+                    %frontend,
+                    service = spec.service_name,
+                    backends = ?backends.collect::<Vec<_>>(),
+                    hold = ?spec.policy.hold,
+                    "frontend was updated"
+                );
+            }
+        }
     }
 }

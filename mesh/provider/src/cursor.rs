@@ -166,9 +166,8 @@ impl<'a> At<'a> {
         Some(text.replace("$$", "$"))
     }
 
-    /// Parses a text with `read`. The message of its error must have the form that [`Fault::of`]
-    /// expects.
-    pub(crate) fn parse<T, E: Display>(
+    /// Parses a text with `read`, and reports its error.
+    pub(crate) fn parse<T, E: portolan_model::Explain>(
         &self,
         read: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {

@@ -2,6 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeSet, fmt};
 
+use portolan_model::{Explain, Mistake};
 use serde::Serialize;
 
 /// The maximum number of problems that are listed for one file.
@@ -84,15 +85,9 @@ impl Fault {
         Self { message: message.into(), remedy: Some(remedy.into()) }
     }
 
-    /// Creates a fault from an error. The text of an error here has the form `what is wrong; what
-    /// to do about it`. The second part never contains text of the user, so the last semicolon
-    /// separates the two.
-    pub(crate) fn of<E: fmt::Display>(error: &E) -> Self {
-        let text = error.to_string();
-        match text.rsplit_once("; ") {
-            Some((message, remedy)) => Self::new(message, remedy),
-            None => Self { message: text, remedy: None },
-        }
+    pub(crate) fn of<E: Explain>(error: &E) -> Self {
+        let Mistake { message, remedy } = error.explain();
+        Self::new(message, remedy)
     }
 }
 

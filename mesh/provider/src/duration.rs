@@ -1,20 +1,44 @@
 //! Durations in the format of Docker and Compose, which is that of Go's `time.ParseDuration`: `10s`, `1m30s`, `500ms`, `1.5h`.
 
+use portolan_model::{Explain, Mistake};
+
 /// The reason why a text is not a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum DurationError {
     /// The text is not a number with a unit.
-    #[error("{0} is not a duration; write a number and its unit, such as 500ms, 10s or 1m30s")]
     Form(String),
     /// The text is a number without a unit.
-    #[error("{0} has no unit; write {1}s for seconds, or use ms, m or h")]
     NoUnit(String, String),
     /// The duration is not a whole number of milliseconds.
-    #[error("{0} is finer than a millisecond; use whole milliseconds")]
     TooFine(String),
     /// The duration is too long.
-    #[error("{0} is too long; the maximum is 1000h")]
     TooLong(String),
+    /// The duration is longer than any client waits.
+    HoldTooLong,
+}
+
+impl Explain for DurationError {
+    fn explain(&self) -> Mistake {
+        match self {
+            Self::Form(text) => Mistake::new(
+                format!("{text} is not a duration"),
+                "write a number and its unit, such as 500ms, 10s or 1m30s",
+            ),
+            Self::NoUnit(text, number) => Mistake::new(
+                format!("{text} has no unit"),
+                format!("write {number}s for seconds, or use ms, m or h"),
+            ),
+            Self::TooFine(text) => Mistake::new(
+                format!("{text} is finer than a millisecond"),
+                "use whole milliseconds",
+            ),
+            Self::TooLong(text) => {
+                Mistake::new(format!("{text} is too long"), "the maximum is 1000h")
+            }
+            Self::HoldTooLong => Mistake::new("no client waits so long", "write 10m or less"),
+        }
+    }
 }
 
 /// The maximum, 1000 hours. It is a round number below 49 days, which is the maximum that fits into
@@ -95,11 +119,9 @@ fn scaled(number: &str, unit: i128) -> Option<i128> {
 ///
 /// # Errors
 /// The text is no duration, or a longer one than any client waits.
-pub fn parse_hold(text: &str) -> Result<u32, String> {
-    match parse_duration(text).map_err(|error| error.to_string())? {
-        ms if ms > portolan_model::Service::MAX_HOLD_MS => {
-            Err("no client waits so long; write 10m or less".to_owned())
-        }
+pub fn parse_hold(text: &str) -> Result<u32, DurationError> {
+    match parse_duration(text)? {
+        ms if ms > portolan_model::Service::MAX_HOLD_MS => Err(DurationError::HoldTooLong),
         ms => Ok(ms),
     }
 }

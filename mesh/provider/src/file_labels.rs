@@ -87,11 +87,12 @@ impl Label<'_> {
 /// Returns Portolan's labels of a service. A Swarm's service has those of both places.
 pub(crate) fn labels_of(service: &Node) -> Vec<Label<'_>> {
     let places = [Some(service), get(service, "deploy")].into_iter().flatten();
-    places.filter_map(|place| get(place, "labels")).flat_map(read).collect()
+    let all = places.filter_map(|place| get(place, "labels")).flat_map(all_labels);
+    all.filter(|it| it.name.starts_with(LABEL_PREFIX) && !has_variable(it.name)).collect()
 }
 
-/// Reads Portolan's labels from a map, or from a list of `NAME=VALUE`.
-fn read(labels: &Node) -> Vec<Label<'_>> {
+/// Reads labels from a map, or from a list of `NAME=VALUE`.
+pub(crate) fn all_labels(labels: &Node) -> Vec<Label<'_>> {
     let of_map = entries(labels).iter().map(|(key, node)| Label {
         name: &key.name,
         text: text(node),
@@ -103,10 +104,7 @@ fn read(labels: &Node) -> Vec<Label<'_>> {
         let (name, text) = line.split_once('=').unwrap_or((line, ""));
         Some(Label { name, text: text.to_owned(), place: item.place })
     });
-    of_map
-        .chain(of_list)
-        .filter(|it| it.name.starts_with(LABEL_PREFIX) && !has_variable(it.name))
-        .collect()
+    of_map.chain(of_list).collect()
 }
 
 /// Returns a value as Docker passes it on. Docker refuses lists and maps.

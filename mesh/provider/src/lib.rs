@@ -18,6 +18,7 @@ mod duration;
 mod file_labels;
 mod labels;
 mod port;
+mod proxy_advice;
 mod slow_updates;
 mod stack;
 mod subnet;
@@ -28,6 +29,7 @@ pub use duration::{DurationError, parse_duration, parse_hold, parse_nanoseconds}
 pub use file_labels::FileLabels;
 pub use labels::{LABEL_PREFIX, Labels, check_alias, is_rule_label, label_names};
 pub use port::{PortError, parse_port};
-pub use slow_updates::slow_update_warnings;
+pub use proxy_advice::{BehindProxy, Deployed, lack_for_traefik};
+pub use slow_updates::{proxy_advice, slow_update_warnings};
 pub use stack::{Stack, StackNetwork, StaticTask, TaskLocator, parse};
 pub use subnet::{SubnetError, parse_subnet};

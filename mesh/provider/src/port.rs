@@ -2,30 +2,23 @@
 
 use std::net::IpAddr;
 
-use portolan_model::{Protocol, PublishMode, PublishedPort};
+use portolan_model::{Explain, Mistake, Protocol, PublishMode, PublishedPort};
 
 use crate::diagnostic::quoted;
 
-/// The reason why a text is not a valid published port. The message names the remedy after the
-/// semicolon.
+/// The reason why a text is not a valid published port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum PortError {
     /// The text is empty, or a part is missing.
-    #[error("{0} is not a port; write [IP:][published:]target[/protocol], such as 8080:80/tcp")]
     Form(String),
     /// A part is not a number.
-    #[error("{0} is not a port number; write a number from 1 to 65535")]
     NotANumber(String),
     /// The number is not a valid port.
-    #[error("port {0} is out of range; write a number from 1 to 65535")]
     OutOfRange(String),
     /// The range ends before it starts.
-    #[error("the range {0} ends before it starts; write the smaller port first")]
     Reversed(String),
     /// The ranges of published and target ports have different lengths.
-    #[error(
-        "the published ports {published} and the target ports {target} differ in number; give both ranges the same length"
-    )]
     Lengths {
         /// The published ports as written.
         published: String,
@@ -33,14 +26,48 @@ pub enum PortError {
         target: String,
     },
     /// The protocol is SCTP, which Docker publishes and Portolan does not.
-    #[error("sctp is not supported; publish tcp or udp")]
     Sctp,
     /// The protocol is unknown.
-    #[error("{0} is not a protocol; write tcp or udp")]
     Protocol(String),
     /// The host part is not an IP address.
-    #[error("{0} is not an IP address; write the IP address of a node, with brackets around IPv6")]
     Address(String),
+}
+
+impl Explain for PortError {
+    fn explain(&self) -> Mistake {
+        match self {
+            Self::Form(text) => Mistake::new(
+                format!("{text} is not a port"),
+                "write [IP:][published:]target[/protocol], such as 8080:80/tcp",
+            ),
+            Self::NotANumber(text) => Mistake::new(
+                format!("{text} is not a port number"),
+                "write a number from 1 to 65535",
+            ),
+            Self::OutOfRange(text) => Mistake::new(
+                format!("port {text} is out of range"),
+                "write a number from 1 to 65535",
+            ),
+            Self::Reversed(text) => Mistake::new(
+                format!("the range {text} ends before it starts"),
+                "write the smaller port first",
+            ),
+            Self::Lengths { published, target } => Mistake::new(
+                format!(
+                    "the published ports {published} and the target ports {target} differ in number"
+                ),
+                "give both ranges the same length",
+            ),
+            Self::Sctp => Mistake::new("sctp is not supported", "publish tcp or udp"),
+            Self::Protocol(text) => {
+                Mistake::new(format!("{text} is not a protocol"), "write tcp or udp")
+            }
+            Self::Address(text) => Mistake::new(
+                format!("{text} is not an IP address"),
+                "write the IP address of a node, with brackets around IPv6",
+            ),
+        }
+    }
 }
 
 /// Parses a published port in the short syntax: `[IP:][published:]target[/protocol]`.

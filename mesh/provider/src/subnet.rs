@@ -3,33 +3,24 @@
 use std::net::Ipv4Addr;
 
 use ipnetwork::{IpNetwork, Ipv4Network};
+use portolan_model::{Explain, Mistake};
 
 use crate::diagnostic::quoted;
 
-/// The reason why a text is not a valid subnet. The message names the remedy after the semicolon.
+/// The reason why a text is not a valid subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.explain())]
 pub enum SubnetError {
     /// The text is not an address with a prefix length.
-    #[error("{0} is not a network; write an address and a prefix length, such as 10.1.0.0/20")]
     Form(String),
     /// The address is that of a host, not of a network.
-    #[error("{0} is a host address, not a network; write {network}/{prefix}", network = .0.network(), prefix = .0.prefix())]
     Host(IpNetwork),
     /// The subnet is IPv6. The IPv6 addresses of tasks are always derived from their IPv4
     /// addresses.
-    #[error(
-        "{0} is IPv6, which networks do not support yet; give an IPv4 subnet, or leave it out to have one chosen"
-    )]
     IpV6(IpNetwork),
     /// The subnet has no room for the slices of several nodes.
-    #[error(
-        "{0} is too small: it needs room for the slices of several nodes, and a quarter is reserved for virtual addresses; give a /{LONGEST_PREFIX} or a larger one"
-    )]
     Small(Ipv4Network),
     /// Hosts cannot have addresses in this subnet.
-    #[error(
-        "{subnet} overlaps {range}, which is reserved for {what}; give a private subnet, such as 10.1.0.0/20"
-    )]
     Reserved {
         /// The subnet.
         subnet: Ipv4Network,
@@ -38,6 +29,35 @@ pub enum SubnetError {
         /// The purpose of that range.
         what: &'static str,
     },
+}
+
+impl Explain for SubnetError {
+    fn explain(&self) -> Mistake {
+        match self {
+            Self::Form(text) => Mistake::new(
+                format!("{text} is not a network"),
+                "write an address and a prefix length, such as 10.1.0.0/20",
+            ),
+            Self::Host(range) => Mistake::new(
+                format!("{range} is a host address, not a network"),
+                format!("write {}/{}", range.network(), range.prefix()),
+            ),
+            Self::IpV6(range) => Mistake::new(
+                format!("{range} is IPv6, which networks do not support yet"),
+                "give an IPv4 subnet, or leave it out to have one chosen",
+            ),
+            Self::Small(subnet) => Mistake::new(
+                format!(
+                    "{subnet} is too small: it needs room for the slices of several nodes, and a quarter is reserved for virtual addresses"
+                ),
+                format!("give a /{LONGEST_PREFIX} or a larger one"),
+            ),
+            Self::Reserved { subnet, range, what } => Mistake::new(
+                format!("{subnet} overlaps {range}, which is reserved for {what}"),
+                "give a private subnet, such as 10.1.0.0/20",
+            ),
+        }
+    }
 }
 
 /// The longest prefix of a subnet. The last quarter is for VIPs, and the rest must have room for

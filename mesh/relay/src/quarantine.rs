@@ -115,6 +115,7 @@ impl Quarantine {
         };
         match self.targets.entry(target) {
             Entry::Vacant(entry) => {
+                tracing::debug!(task = backend.name, %protocol, ?fault, wait = ?FIRST_WAIT, "relay avoids a task");
                 self.count.fetch_add(1, Ordering::Relaxed);
                 entry.insert(Quarantined {
                     until: now + FIRST_WAIT,
@@ -129,6 +130,7 @@ impl Quarantine {
                     entry.wait = (entry.wait * 2).min(LONGEST_WAIT);
                     entry.until = now + entry.wait;
                     entry.probing = false;
+                    tracing::debug!(task = backend.name, %protocol, ?fault, wait = ?entry.wait, "relay keeps avoiding a task");
                 }
             }
         }

@@ -37,7 +37,7 @@ pub(super) async fn events(
     query: Result<Query<EventFilter>, QueryRejection>,
 ) -> Result<Json<Events>, Refusal> {
     let Query(filter) = query.map_err(|e| Refusal::bad_input(e.body_text()))?;
-    Ok(Json(shared.components.history.of_cluster(filter).await))
+    Ok(Json(requests::cluster_events(&shared, filter).await))
 }
 
 #[derive(Deserialize)]

@@ -93,10 +93,11 @@ async fn events(State(cluster): State<Arc<Cluster>>) -> Json<Events> {
         ..EventFilter::default()
     };
     let (mut all, of_bans) = (
-        cluster.events.get(cluster.shared.components.history.of_cluster(filter)).await,
+        cluster.events.get(requests::cluster_events(&cluster.shared, filter)).await,
         history::Kind::BansChanged.code(),
     );
     all.events.retain(|it| it.code != of_bans);
+    all.fold_job_runs();
     for event in &mut all.events {
         event.text = event.line();
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use portolan_docker::{Control, is_of_swarm};
+use portolan_docker::Control;
 use portolan_gossip::View;
 use portolan_model::{RecordKey, Snapshot, TaskState};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -51,8 +51,7 @@ pub(super) async fn tasks_end(shared: &Shared) {
     let own = snapshot.tasks.values().filter(|view| view.node == snapshot.me);
     let ending = own.filter(|view| {
         let service = view.task.service.as_ref().and_then(|id| snapshot.services.get(id));
-        view.task.state == TaskState::Draining
-            || service.is_some_and(|it| is_of_swarm(it.service.spec_version))
+        view.task.state == TaskState::Draining || service.is_some_and(|it| it.service.is_of_swarm())
     });
     let keys: Vec<Vec<u8>> =
         ending.map(|it| RecordKey::Task(it.task.id.clone()).encode()).collect();

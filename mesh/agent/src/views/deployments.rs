@@ -68,7 +68,19 @@ impl Facts {
         let check = snapshot.tasks_of(id).find_map(|task| {
             snapshot.containers.get(&(task.task.id.clone(), task.node))?.first_check
         })?;
-        view.service.slow_update_warning(check.delay_s).filter(|_| has_gap)
+        view.service
+            .slow_update_warning(check.delay_s, self.may_write_to_volume(id))
+            .filter(|_| has_gap)
+    }
+
+    /// Says what a service behind a proxy lacks for updates without failed requests.
+    pub(super) fn proxy_advice(&self, id: &ServiceId) -> Option<String> {
+        let snapshot = &self.cx.snapshot;
+        let container = snapshot
+            .tasks_of(id)
+            .find_map(|task| snapshot.containers.get(&(task.task.id.clone(), task.node)));
+        let has_health_check = container.map(|container| container.first_check.is_some());
+        self.behind_proxy(id)?.advice(&snapshot.services.get(id)?.service.name, has_health_check)
     }
 
     fn primary(&self, id: &ServiceId) -> Option<&ServiceView> {

@@ -6,9 +6,10 @@ use std::{
 };
 
 use forwarding::VipsStatus;
-use portolan_api::{Code, DockerRow, Problem, ServiceRow};
+use portolan_api::{Code, DockerRow, Problem, ServiceRow, Subject};
 use portolan_config::{Config, DockerChoice};
 use portolan_docker::EngineLink;
+use portolan_gossip::MemberState;
 use portolan_model::{NodeId, Remedy, ServiceId, ServiceView};
 use portolan_node::Finding;
 
@@ -116,16 +117,35 @@ impl Facts {
                 Some(Problem::new(Code::DockerTroubled, "docker", reason))
             }
         };
+        let link = link.map(|problem| self.minding_quorum(problem));
         let taken = self.is_in_swarm().then(|| ports_of_swarm(&self.cx.config));
         let unserved = self.unserved_services().into_iter().flat_map(|row| {
             let problems = row.problems.into_iter();
             problems.map(move |problem| {
-                Problem::new(Code::DockerServiceInvalid, format!("service {}", row.name), problem)
+                Problem::new(Code::DockerServiceInvalid, Subject::service(&row.name), problem)
             })
         });
         let taken = taken.into_iter().flatten();
         let all = link.into_iter().chain(taken);
         all.chain(unserved).collect()
+    }
+
+    /// Adapts the problem of a manager's engine. It also hangs while the Swarm has no leader, and a restart could then cost the quorum.
+    fn minding_quorum(&self, problem: Problem) -> Problem {
+        let swarm = self.cx.known().and_then(|known| known.observed.engine.swarm.as_ref());
+        let Some(swarm) = swarm.filter(|swarm| swarm.manager && swarm.managers.len() > 1) else {
+            return problem;
+        };
+        if problem.is(Code::DockerUnreachable) {
+            return problem;
+        }
+
+        let lost = self.cx.view.members.values().filter(|member| {
+            swarm.managers.contains(&member.addr.ip()) && member.state == MemberState::Down
+        });
+        problem.depending_on(lost.map(|member| member.name.clone())).remedy(
+            "bring back any manager that is down, because engines stall while the Swarm has no leader; restart this engine only if `docker node ls` on another manager shows that a majority of managers stays reachable without it",
+        )
     }
 
     /// Returns the services that Docker declares but that have problems and are not declared in the

@@ -8,7 +8,7 @@ use portolan_api::{ExplainedService, NodeService, PortRow, TraceFrontend};
 use portolan_ebpf::DockerOverlay;
 use portolan_model::{
     DockerAddress, PublishMode, PublishedPort, Rules, ServiceId, ServiceState, ServiceView,
-    TaskState, Workload,
+    Workload,
 };
 use portolan_plane::PlaneKind;
 
@@ -119,7 +119,7 @@ impl Facts {
             tasks,
             nodes: Vec::new(),
             sides: self.sides(id),
-            notes: self.slow_update_warning(id).into_iter().collect(),
+            notes: self.slow_update_warning(id).into_iter().chain(self.proxy_advice(id)).collect(),
             encrypted: self.encryption().is_encrypted(),
         })
     }
@@ -139,28 +139,24 @@ impl Facts {
         let mut problems = Vec::new();
         if let Some(view) = self.cx.snapshot.services.get(id) {
             let name = &view.service.name;
-            let tasks =
-                self.cx.snapshot.tasks_of(id).map(|it| self.cx.snapshot.task_name(&it.task));
-            let mut subjects: BTreeSet<String> = tasks.map(|task| format!("task {task}")).collect();
             // The table of a service's canaries shows their shares, so their problems belong beside it.
             let sides = self.cx.snapshot.sides(view);
-            subjects.extend(sides.map(|side| format!("service {}", side.service.name)));
-            subjects.extend(self.probes().failing_subjects(id));
+            let services: BTreeSet<&String> = sides.map(|side| &side.service.name).collect();
             // These name the reason why a task's node gets no clients from this one.
             let nodes = self.cx.snapshot.tasks_of(id).map(|task| task.node);
             let silent: BTreeSet<_> =
                 nodes.filter(|node| self.cx.snapshot.silent.contains(node)).collect();
-            subjects.extend(
-                silent.iter().filter_map(|node| self.cx.view.members.get(node)).map(member_subject),
-            );
+            let members = silent.iter().filter_map(|node| self.cx.view.members.get(node));
+            let members: BTreeSet<String> = members.map(|it| member_subject(it).text).collect();
             let excluded: Vec<_> = silent
                 .iter()
                 .filter_map(|node| encryption::exclusion(self.cx.snapshot.node(node)?))
                 .collect();
-            let own = self
-                .problems()
-                .into_iter()
-                .filter(|it| subjects.contains(&it.subject) || excluded.contains(it));
+            let own = self.problems().into_iter().filter(|problem| {
+                problem.about().service.is_some_and(|name| services.contains(&name))
+                    || members.contains(&problem.subject)
+                    || excluded.contains(problem)
+            });
             problems.extend(own.map(|problem| problem.to_string()));
             // A canary's tasks listen for the ports of its primary.
             let primary = view
@@ -253,7 +249,8 @@ impl Facts {
             }
             other => *other == VipsStatus::Served,
         };
-        let active = self.count(view, TaskState::Healthy);
+        let tasks = self.cx.snapshot.tasks_of(&view.service.id);
+        let active = tasks.filter(|task| task.is_in_rotation()).count();
         let vips = self.docker_vips(view).zip(&view.service.docker_vips);
         let rows = vips.map(|((network, ip), vip)| PortRow {
             plane: if is_ours(vip) { PlaneKind::Ebpf.to_string() } else { DOCKERS.to_owned() },

@@ -1,6 +1,6 @@
 //! The limits of gossip and of the DNS server, which refuse no command.
 
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_gossip::Limits;
 
 use super::Facts;
@@ -12,7 +12,7 @@ impl Facts {
         let is_full = view.members.len() >= limits.members || view.owners.len() >= limits.owners;
         let nodes = is_full.then(|| {
             let observed = format!("it has {} nodes, so further ones are ignored", limits.members);
-            Problem::new(Code::LimitReached, "cluster", observed)
+            Problem::new(Code::LimitReached, Subject::cluster("cluster"), observed)
                 .remedy("remove the nodes that are gone, or start a second cluster")
         });
         let queries = self.was_dns_overloaded.then(|| {

@@ -7,7 +7,7 @@ use std::{
 
 use base::member_subject;
 use peers::diagnose;
-use portolan_api::{Arrived, Code, Problem};
+use portolan_api::{Arrived, Code, Problem, Subject};
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{Deployment, NodeId, Protocol, Reach, Remedy};
 use probes::reach::{Lost, gateway};
@@ -65,7 +65,7 @@ impl Facts {
     fn away_problems(&self) -> impl Iterator<Item = Problem> {
         let snapshot = &self.cx.snapshot;
         snapshot.away.iter().filter_map(move |(id, node)| {
-            let subject = format!("member {} ({})", node.name, node.underlay);
+            let subject = Subject::member(&node.name, Some(node.underlay));
             if self.deployment != Deployment::Service || !snapshot.is_drained(id) {
                 let observed = "it is down, and its kernel may still serve clients by outdated tables";
                 let problem = Problem::new(Code::MemberDown, subject, observed);
@@ -86,7 +86,7 @@ impl Facts {
         const EFFECT: &str = "this agent works only with 0.6 and later, so ports, restrictions, bans, canaries and encryption may fail there";
         self.cx.snapshot.all_nodes().filter(|(_, node)| !node.is_supported()).map(|(_, node)| {
             let observed = format!("it runs version {}, and {EFFECT}", node.version);
-            Problem::new(Code::MemberUnsupported, format!("node {}", node.name), observed)
+            Problem::new(Code::MemberUnsupported, Subject::node(&node.name), observed)
                 .remedy("upgrade it one release at a time, up to this version")
         })
     }
@@ -136,7 +136,7 @@ impl Facts {
             self.cx.snapshot.tasks.values().map(|view| view.node).collect();
         let problems = with_tasks.iter().filter_map(|node| {
             let problem = |code, observed: &str| {
-                Problem::new(code, format!("node {}", self.cx.snapshot.node_name(node)), observed)
+                Problem::new(code, Subject::node(&self.cx.snapshot.node_name(node)), observed)
             };
             Some(match self.components.probes.silence.reach.get(node) {
                 Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it does not answer through the overlay; new flows avoid its tasks"),

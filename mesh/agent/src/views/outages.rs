@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base::service_problem;
 use portolan_api::{Code, Problem};
 use portolan_command::table::shorten;
-use portolan_model::{Protocol, Service, ServiceState, ServiceView, TaskState, TaskView};
+use portolan_model::{Service, ServiceState, ServiceView, TaskState, TaskView};
 
 use super::Facts;
 
@@ -26,21 +26,26 @@ impl Facts {
         let snapshot = &self.cx.snapshot;
         let lasts = |side: &ServiceView| !self.cannot_run(side) && self.has_own_task(side);
         // Docker forgets the name of a service without tasks, and leads none of its own ports to a canary.
-        snapshot.service_state(view).is_down() && !self.has_stand_in(view)
+        snapshot.is_down(view)
             || !view.has_frontends() && self.cannot_run(view)
             || snapshot.sides(view).any(|side| self.cannot_run(side))
                 && !snapshot.sides(view).any(lasts)
     }
 
-    /// Returns true if a container still serves all clients although it is stopping.
-    fn has_stand_in(&self, view: &ServiceView) -> bool {
-        let snapshot = &self.cx.snapshot;
-        snapshot.service_state(view) == ServiceState::NoTask
-            && snapshot.tasks_behind(view).any(|task| task.stands_in(Protocol::Tcp))
-    }
-
     /// Returns the problem of a service whose own tasks do not take its clients.
     pub(super) fn outage(&self, view: &ServiceView) -> Option<Problem> {
+        let problem = self.bare_outage(view)?;
+
+        let snapshot = &self.cx.snapshot;
+        let mut nodes: BTreeSet<_> = snapshot.tasks_behind(view).map(|task| task.node).collect();
+        if nodes.is_empty() {
+            let downtime = self.components.downtimes.get(&view.service.id);
+            nodes.extend(downtime.iter().flat_map(|downtime| &downtime.last_nodes));
+        }
+        Some(problem.depending_on(nodes.iter().map(|node| snapshot.node_name(node))))
+    }
+
+    fn bare_outage(&self, view: &ServiceView) -> Option<Problem> {
         let snapshot = &self.cx.snapshot;
         if snapshot.sides(view).skip(1).any(|canary| self.has_own_task(canary))
             && !self.is_down(view)
@@ -51,7 +56,7 @@ impl Facts {
         explained.or_else(|| {
             let code = match snapshot.service_state(view) {
                 ServiceState::OnLastResort => Code::ServiceOnLastResort,
-                ServiceState::NoTask if self.is_being_replaced(view) || self.has_stand_in(view) => return None,
+                ServiceState::NoTask if self.is_being_replaced(view) || snapshot.has_stand_in(view) => return None,
                 ServiceState::NoTask | ServiceState::NeverListened => Code::ServiceOutOfRotation,
                 // Only a canary's tasks fail.
                 ServiceState::Serving | ServiceState::Idle if self.is_down(view) => Code::ServiceOutOfRotation,

@@ -99,7 +99,7 @@ impl Facts {
 
     /// Returns the problems of a network that all nodes see.
     pub(super) fn network_problems(&self, view: &NetworkView) -> Vec<Problem> {
-        let subject = || format!("network {}", view.network.name);
+        let subject = || portolan_api::Subject::network(&view.network.name);
         let conflicts = view.problems.iter();
         let conflicts =
             conflicts.map(|it| Problem::new(Code::NetworkConflict, subject(), it.to_string()));
@@ -230,7 +230,7 @@ impl Facts {
     }
 
     /// Returns why a task is not in rotation, or an empty text if it is.
-    pub(super) fn reason(&self, view: &TaskView) -> String {
+    pub(crate) fn reason(&self, view: &TaskView) -> String {
         let task = &view.task;
         let service = task.service.as_ref().map(|id| self.cx.snapshot.services.get(id));
         if let Some(local) = self.reasons.tasks.get(&task.id) {

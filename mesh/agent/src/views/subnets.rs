@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use ipnetwork::Ipv4Network;
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_model::{NetworkName, NetworkView, Standing, TaskState, TaskView, claims};
 
 use super::Facts;
@@ -30,7 +30,7 @@ impl Facts {
             let (subnet, nodes) = (network.subnet, named(&nodes));
             let observed =
                 format!("its subnet {subnet} overlaps {route}, to which {nodes} a route");
-            Problem::new(Code::SubnetOverlapsRoute, format!("network {}", network.name), observed)
+            Problem::new(Code::SubnetOverlapsRoute, Subject::network(&network.name), observed)
                 .remedy(&remedy)
         };
         routes.into_iter().map(word).collect()
@@ -56,7 +56,8 @@ impl Facts {
             for end in view.task.endpoints.iter().filter(|end| is_dockers(&end.network)) {
                 let other = *first.entry((&end.network, end.ip)).or_insert(view);
                 if other.node != view.node {
-                    let subject = format!("address {} of network {}", end.ip, end.network);
+                    let text = format!("address {} of network {}", end.ip, end.network);
+                    let subject = Subject::cluster(text).named(end.ip);
                     let observed = format!("both {} and {} have it", name(other), name(view));
                     problems.push(Problem::new(Code::AddressShared, subject, observed));
                 }

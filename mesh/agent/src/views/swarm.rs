@@ -7,11 +7,12 @@ use std::{
 };
 
 use base::service_problem;
-use portolan_api::{Code, Problem};
+use portolan_api::{About, Code, Problem, Subject};
 use portolan_config::swarm_service::SERVICE;
 use portolan_docker::observed::SwarmNode;
 use portolan_gossip::{Member, MemberState};
 use portolan_model::{Deployment, PublishedPort, ServiceId, ServiceState, ServiceView, TaskState};
+use portolan_provider::BehindProxy;
 use serde::{Deserialize, Serialize};
 
 use super::Facts;
@@ -49,6 +50,10 @@ struct ServiceReport {
     failure: Option<String>,
     is_crash_looping: bool,
     stops_only_replica: bool,
+    /// `None` in the report of an agent of 0.6.
+    has_writable_volume: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    behind_proxy: Option<BehindProxy>,
     /// True if the Swarm wants tasks, and replaces those that fail.
     should_keep_running: bool,
     /// The ports in host mode, which Docker serves.
@@ -61,6 +66,8 @@ impl Facts {
         let Some(known) = self.cx.known() else {
             return SwarmReport::default();
         };
+        let proxied = known.observed.behind_proxy().map(|(service, behind)| (&service.id, behind));
+        let mut proxied: BTreeMap<&String, BehindProxy> = proxied.collect();
         let mut services = BTreeMap::new();
         for service in &known.observed.services {
             let report = ServiceReport {
@@ -70,7 +77,9 @@ impl Facts {
                 failure: service.failure.clone(),
                 is_crash_looping: service.is_crash_looping,
                 stops_only_replica: service.stops_only_replica,
-                should_keep_running: service.wanted > Some(0) && !service.runs_once,
+                has_writable_volume: Some(service.has_writable_volume),
+                behind_proxy: proxied.remove(&service.id),
+                should_keep_running: service.should_keep_running(),
                 host_ports: Vec::new(),
             };
             services.extend(service.id.parse::<ServiceId>().ok().map(|id| (id, report)));
@@ -115,6 +124,15 @@ impl Facts {
     /// Returns true if the Swarm is known to stop a service's only replica before it starts the next one.
     pub(super) fn stops_only_replica(&self, id: &ServiceId) -> bool {
         self.swarm.services.get(id).is_some_and(|report| report.stops_only_replica)
+    }
+
+    /// Returns false only if a service is known to have no writable volume.
+    pub(super) fn may_write_to_volume(&self, id: &ServiceId) -> bool {
+        self.swarm.services.get(id).and_then(|report| report.has_writable_volume) != Some(false)
+    }
+
+    pub(super) fn behind_proxy(&self, id: &ServiceId) -> Option<&BehindProxy> {
+        self.swarm.services.get(id)?.behind_proxy.as_ref()
     }
 
     /// Returns the id of the agents' service, if this node is a manager and misses an agent.
@@ -178,8 +196,7 @@ impl Facts {
             ),
         };
         let observed = format!("it has no agent in this cluster{seen}");
-        Problem::new(Code::SwarmNodeWithoutAgent, format!("Swarm node {node}"), observed)
-            .remedy(remedy)
+        Problem::new(Code::SwarmNodeWithoutAgent, swarm_node_subject(node), observed).remedy(remedy)
     }
 
     /// Returns a problem on a worker if no manager has had an agent for a while. Only managers know the services.
@@ -200,7 +217,7 @@ impl Facts {
             self.uptime >= JOIN_PERIOD && !managers.is_empty() && managers.iter().all(lacks_agent);
         is_due.then(|| {
             let observed = "no manager has an agent in this cluster, so new services and changes of services are not served";
-            Problem::new(Code::SwarmManagersWithoutAgent, "Swarm", observed).remedy(
+            Problem::new(Code::SwarmManagersWithoutAgent, Subject::cluster("Swarm"), observed).remedy(
                 "start an agent on a manager; Swarm runs no service on a drained one, so make one active with `docker node update --availability active`",
             )
         })
@@ -318,6 +335,7 @@ impl Facts {
             zone: None,
             ready: swarm.state == "active",
             created_ms: 0,
+            updated_ms: 0,
         };
         let others = swarm.managers.iter().filter(|address| Some(**address) != swarm.address);
         others.map(manager).collect()
@@ -346,6 +364,12 @@ impl Facts {
 
 fn runs_on(member: &Member, node: &SwarmNode) -> bool {
     node.is(&member.name, member.addr.ip())
+}
+
+/// Returns the subject of a node in the form of [`titled`], which agents exchange as text since 0.6.
+pub(super) fn swarm_node_subject(node: &str) -> Subject {
+    let text = format!("Swarm node {node}");
+    Subject { about: About::from_text_of_0_6(&text), text }
 }
 
 /// Returns a node's name and address, as far as they are known.

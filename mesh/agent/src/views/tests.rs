@@ -312,6 +312,7 @@ fn a_manager_knows_the_role_and_availability_of_each_node_and_all_images() {
         zone: None,
         ready: true,
         created_ms: 0,
+        updated_ms: 0,
     };
     let task = SwarmTask {
         id: "t2".to_owned(),

@@ -21,8 +21,12 @@ impl Facts {
                 "{CAUSE}, so Swarm's mesh applies no allow list, limit or ban at {}",
                 summary(&ports)
             );
-            Problem::new(Code::RestrictionNotEnforced, format!("Swarm node {node}"), observed)
-                .remedy(Remedy::FilterDrainedNode.to_string())
+            Problem::new(
+                Code::RestrictionNotEnforced,
+                super::swarm::swarm_node_subject(node),
+                observed,
+            )
+            .remedy(Remedy::FilterDrainedNode.to_string())
         };
         self.swarm.unfiltered.iter().filter(|_| !ports.is_empty()).map(problem).collect()
     }

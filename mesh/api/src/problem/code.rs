@@ -9,7 +9,7 @@ use super::Severity;
 pub(super) enum DedupKey {
     /// The subject, which has at most one such problem. Each node may describe it in other words.
     Subject,
-    /// The subject and the observation, apart from lengths of time.
+    /// The subject and the observation, which must not contain figures that change.
     Text,
 }
 
@@ -158,7 +158,7 @@ codes! {
 
     // Docker and its Swarm.
     DockerUnreachable = "docker_unreachable", Error, Text, "check that `docker info` works on this node";
-    DockerTroubled = "docker_troubled", Error, Text, "the log of the Docker engine tells more";
+    DockerTroubled = "docker_troubled", Error, Text, "read the Docker engine's log, and restart the engine if it keeps hanging";
     DockerObjectInvalid = "docker_object_invalid", Error, Text, "`docker inspect` shows the object";
     DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the labels or ports of the service (docs/options.md)";
     DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/limits.md)";

@@ -23,25 +23,90 @@ fn the_docs_list_exactly_the_codes_with_their_severities() {
 
 #[test]
 fn a_line_shows_only_a_remedy_for_its_own_case() {
-    let problem = Problem::new(Code::MemberDown, "member n2", "it is down");
+    let problem = Problem::new(Code::MemberDown, Subject::member("n2", None), "it is down");
     assert_eq!(problem.to_string(), "member n2: it is down");
     assert_eq!(problem.remedy("start it").to_string(), "member n2: it is down; start it");
 }
 
 #[test]
 fn each_problem_is_listed_once_with_its_nodes() {
-    let down = |observed| Problem::new(Code::MemberDown, "member n9", observed);
-    let port = |observed| Problem::new(Code::PortNotServed, "service web", observed);
+    let down = |observed| Problem::new(Code::MemberDown, Subject::member("n9", None), observed);
+    let port = |observed| Problem::new(Code::PortNotServed, Subject::service("web"), observed);
     let later =
         |observed| Problem { code: "later".into(), severity: Severity::Warning, ..port(observed) };
     let all = ClusterProblems::merge([
-        ("n1".into(), Ok(vec![later("for 5 s: x"), down("unheard"), port("80 is held")])),
-        ("n2".into(), Ok(vec![down("refuses"), port("81 is held"), later("for 2 min: x")])),
+        ("n1".into(), Ok(vec![later("x"), down("unheard"), port("80 is held")])),
+        ("n2".into(), Ok(vec![down("refuses"), port("81 is held"), later("x")])),
         ("n3".into(), Err("silent".into())),
     ]);
     let rows =
         all.problems.iter().map(|it| format!("{} {}", it.problem.observed, it.nodes.join("+")));
-    let expected = ["80 is held n1", "81 is held n2", "unheard n1+n2", "for 5 s: x n1+n2"];
+    let expected = ["80 is held n1", "81 is held n2", "unheard n1+n2", "x n1+n2"];
     assert_eq!(rows.collect::<Vec<_>>(), expected);
     assert_eq!((all.answered.len(), all.unanswered[0].node.as_str()), (2, "n3"));
+}
+
+fn grouped(problems: Vec<Problem>) -> Vec<String> {
+    let all = ClusterProblems::merge([("n1".into(), Ok(problems))]).problems;
+    let row = |it: &ReportedProblem| match it.caused_by {
+        Some(cause) => format!("{} <- {}", it.problem.code, all[cause].problem.subject),
+        None => format!("{} of {}", it.problem.code, it.problem.subject),
+    };
+    all.iter().map(row).collect()
+}
+
+#[test]
+fn a_dead_node_comes_before_its_consequences_and_explains_nothing_else() {
+    let on = |code, service, nodes: &[&str]| {
+        Problem::new(code, Subject::service(service), "")
+            .depending_on(nodes.iter().map(ToString::to_string))
+    };
+    let port = Subject::local("port 80/tcp").of_service(Some("db"));
+    let problems = vec![
+        Problem::new(Code::ClientsFail, port, ""),
+        on(Code::ServiceTasksFail, "db", &["n3"]),
+        on(Code::ServiceOutOfRotation, "web", &["n2", "n3"]),
+        on(Code::PortNotOnFastPath, "db", &[]),
+        Problem::new(Code::NodeSilent, Subject::node("n3"), ""),
+        Problem::new(Code::GossipUdpLost, Subject::member("n3", None), ""),
+        Problem::new(Code::MemberDown, Subject::member("n3", None), ""),
+    ];
+    assert_eq!(
+        grouped(problems),
+        [
+            "member_down of member n3",
+            "service_tasks_fail <- member n3",
+            "node_silent <- member n3",
+            "clients_fail <- member n3",
+            "gossip_udp_lost <- member n3",
+            "service_out_of_rotation of service web",
+            "port_not_on_fast_path of service db",
+        ]
+    );
+}
+
+#[test]
+fn lost_packets_of_a_living_node_keep_their_own_remedy() {
+    let problems = vec![
+        Problem::new(Code::NodeSilent, Subject::node("n3"), ""),
+        Problem::new(Code::OverlayPacketsLost, Subject::member("n3", None), ""),
+    ];
+    assert_eq!(grouped(problems), ["overlay_packets_lost of member n3", "node_silent of node n3"]);
+}
+
+#[test]
+fn the_subjects_of_an_agent_of_0_6_are_understood() {
+    let address = "10.0.0.3".parse().ok();
+    for (text, subject) in [
+        ("service web", Subject::service("web")),
+        ("member n3 (10.0.0.3)", Subject::member("n3", address)),
+        ("Swarm node n3 (10.0.0.3)", Subject::node("n3")),
+        ("task web.1", Subject::task("web.1").of_service(Some("web"))),
+        ("port 10.0.0.9:80/tcp", Subject::local("").named("80/tcp")),
+        ("plane ebpf", Subject::local("")),
+    ] {
+        let old =
+            Problem { about: None, subject: text.into(), ..Problem::of_node(Code::TaskFailed, "") };
+        assert_eq!(old.about(), subject.about, "{text}");
+    }
 }

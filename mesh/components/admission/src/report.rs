@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::now_ms;
-use portolan_api::{Code, HiddenSigner, IdentityList, IdentityRow, Problem};
+use portolan_api::{Code, HiddenSigner, IdentityList, IdentityRow, Problem, Subject};
 use portolan_gossip::{Credentials, Gossip, View};
 use portolan_identity::{MAX_ADMISSIONS, MAX_CHAIN, Member, Role, Roster, message::Stage};
 use portolan_model::{NodeId, Remedy};
@@ -221,17 +221,17 @@ fn problems(own: &Credentials, behind: &[String]) -> Vec<Problem> {
     });
     let partly = own.roster.partly_removed().into_iter().map(|name| {
         let observed = "only some members refuse it, because the signer of its removal was removed or demoted meanwhile";
-        Problem::new(Code::RemovalIncomplete, format!("node {name}"), observed)
+        Problem::new(Code::RemovalIncomplete, Subject::node(&name), observed)
             .remedy(format!("run `portolan node remove {name}` on a signer"))
     });
     let demoted = own.roster.partly_demoted().into_iter().map(|name| {
         let observed = "it is still a signer for some members, because the signer of its demotion was removed or demoted meanwhile";
-        Problem::new(Code::RemovalIncomplete, format!("node {name}"), observed)
+        Problem::new(Code::RemovalIncomplete, Subject::node(name), observed)
             .remedy(format!("run `portolan node demote {name}` on another signer"))
     });
     let hidden = hidden_signers(&own.roster).into_iter().map(|HiddenSigner { name, key }| {
         let observed = format!("it was admitted as the signer {name}, and can still admit and remove nodes although it has lost that name");
-        Problem::new(Code::HiddenSigner, format!("key {key}"), observed)
+        Problem::new(Code::HiddenSigner, Subject::cluster(format!("key {key}")), observed)
             .remedy(format!("run `portolan node remove {key}` on a signer"))
     });
     moving
@@ -249,12 +249,12 @@ fn limits(roster: &Roster) -> impl Iterator<Item = Problem> {
     let full = (statements >= MANY_STATEMENTS).then(|| {
         let observed =
             format!("it has {statements} of at most {MAX_ADMISSIONS} admissions and removals");
-        Problem::new(Code::RosterNearLimit, "cluster", observed)
+        Problem::new(Code::RosterNearLimit, Subject::cluster("cluster"), observed)
     });
     let signers = roster.members().values().filter_map(|it| Some((roster.chain_of(it)?, &it.name)));
     let long = signers.min().filter(|(chain, _)| *chain >= LONG_CHAIN).map(|(chain, name)| {
         let observed = format!("{chain} of at most {MAX_CHAIN} signers have each made the next");
-        Problem::new(Code::RosterNearLimit, "cluster", observed).remedy(format!(
+        Problem::new(Code::RosterNearLimit, Subject::cluster("cluster"), observed).remedy(format!(
             "run `portolan identity recover {name}` on {name} and then on every other node, which begins a new chain"
         ))
     });

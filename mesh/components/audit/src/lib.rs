@@ -19,7 +19,7 @@ use std::{
 use base::{Context, Inputs, Tasks};
 use bytes::Bytes;
 use peers::{Peers, Request};
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_docker::{SwarmTask, swarm_tasks};
 use portolan_gossip::Owner;
 use portolan_model::{Capability, NodeId, TaskId, Verdicts, with_causes};
@@ -104,7 +104,7 @@ impl Audit {
                 "it counts with the weight {weight}, because no manager can confirm the greater one that the restricted worker {} reports; that may come from its image",
                 snapshot.node_name(&view.node)
             );
-            let subject = format!("task {}", snapshot.task_name(&view.task));
+            let subject = base::task_subject(&snapshot, &view.task);
             Some(Problem::new(Code::WeightUnconfirmed, subject, observed))
         });
         // The verdicts of an ended restriction stay until the next one.
@@ -118,14 +118,14 @@ impl Audit {
             self.failure.borrow().clone().filter(|(since, _)| since.elapsed() >= REPORT_DELAY)?;
         let observed =
             format!("the tasks of workers are not checked against the Swarm, because {reason}");
-        Some(Problem::new(Code::TasksUnchecked, "cluster", observed))
+        Some(Problem::new(Code::TasksUnchecked, Subject::cluster("cluster"), observed))
     }
 }
 
 /// Returns the problems of nodes under a restriction.
 pub fn problems(cx: &Context) -> Vec<Problem> {
     let snapshot = &cx.snapshot;
-    let subject = |node: &NodeId| format!("node {}", snapshot.node_name(node));
+    let subject = |node: &NodeId| Subject::node(&snapshot.node_name(node));
     let distrusted = snapshot.distrusted.iter().map(|node| {
         let observed = "it has published a task that the Swarm does not run there; that task gets no clients, and its others only once a manager has confirmed them";
         Problem::new(Code::WorkerDistrusted, subject(node), observed)

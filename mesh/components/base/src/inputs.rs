@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::SystemTime};
 
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_config::Config;
 use portolan_docker::{EngineState, EngineView};
 use portolan_gossip::{Member, View};
@@ -77,10 +77,16 @@ pub fn publish<T: PartialEq>(channel: &watch::Sender<T>, value: T) {
 
 /// Creates a problem whose subject is a service.
 pub fn service_problem(code: Code, view: &ServiceView, observed: impl Into<String>) -> Problem {
-    Problem::new(code, format!("service {}", view.service.name), observed)
+    Problem::new(code, Subject::service(&view.service.name), observed)
 }
 
 /// Returns the member's name and address.
-pub fn member_subject(member: &Member) -> String {
-    format!("member {} ({})", member.name, member.addr.ip())
+pub fn member_subject(member: &Member) -> Subject {
+    Subject::member(&member.name, Some(member.addr.ip()))
+}
+
+/// Returns the subject of a task's problems.
+pub fn task_subject(snapshot: &Snapshot, task: &portolan_model::Task) -> Subject {
+    let view = task.service.as_ref().and_then(|id| snapshot.services.get(id));
+    Subject::task(&snapshot.task_name(task)).of_service(view.map(|view| view.service.name.as_str()))
 }

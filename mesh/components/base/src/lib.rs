@@ -12,7 +12,7 @@ pub mod metrics;
 mod process;
 mod tasks;
 
-pub use inputs::{Context, Inputs, member_subject, publish, service_problem};
+pub use inputs::{Context, Inputs, member_subject, publish, service_problem, task_subject};
 pub use link_changes::LinkChanges;
 pub use process::{monotonic_ms, now_ms, spawn};
 pub use tasks::Tasks;

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 
 use ipnetwork::IpNetwork;
-use portolan_api::{AddBans, Code, Problem, range_text};
+use portolan_api::{AddBans, Code, Problem, Subject, range_text};
 
 /// The most refusals that a node remembers. The oldest one makes room.
 const MAX_REMEMBERED: usize = 100;
@@ -87,7 +87,7 @@ impl Refused {
         let name: String = self.jail.chars().take(SHOWN_NAME).collect();
         Problem::new(
             Code::BanRefused,
-            format!("jail {}", name.escape_debug()),
+            Subject::local(format!("jail {}", name.escape_debug())),
             format!("its ban of a client was refused, so the client may still get in: {cause}"),
         )
     }

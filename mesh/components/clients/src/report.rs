@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use base::{metrics::Exposition, monotonic_ms};
 use entrances::BanStatus;
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_model::Node;
 
 use crate::{
@@ -124,7 +124,7 @@ impl Status {
             .filter_map(|(code, text)| Some(Problem::of_node(code, text.as_ref()?)))
             .collect();
         let of_member =
-            |name: &str, text| Problem::new(Code::BansDiffer, format!("member {name}"), text);
+            |name: &str, text| Problem::new(Code::BansDiffer, Subject::member(name, None), text);
         all.extend(self.differing.iter().map(|(name, fault)| of_member(name, *fault)));
         if self.counts.bans >= MAX_BANS {
             let text =

@@ -5,7 +5,7 @@ pub(crate) mod docker;
 use std::{collections::BTreeSet, net::IpAddr, time::UNIX_EPOCH};
 
 use base::{Context, member_subject};
-use portolan_api::{Code, EncryptionReport, Problem, TunnelRow};
+use portolan_api::{Code, EncryptionReport, Problem, Subject, TunnelRow};
 use portolan_gossip::Member;
 use portolan_model::{Node, NodeId, Protocol, Remedy, Stage};
 use portolan_overlay::TUNNEL_LINK;
@@ -79,7 +79,7 @@ impl Report<'_> {
         for (id, member) in
             missing.iter().filter_map(|id| Some((id, self.cx.view.members.get(id)?)))
         {
-            let (name, from) = (member_subject(member), member.addr.ip());
+            let (name, from) = (member_subject(member).text, member.addr.ip());
             if !is_plain
                 && self
                     .forwarding
@@ -200,12 +200,8 @@ impl Report<'_> {
         let asking = self.cx.snapshot.networks.values().filter(|view| view.network.encrypted);
         let asking = asking.map(|view| {
             let observed = "it asks for encryption, but its packets are not encrypted";
-            Problem::new(
-                Code::NetworkNotEncrypted,
-                format!("network {}", view.network.name),
-                observed,
-            )
-            .remedy(TURN_ON)
+            Problem::new(Code::NetworkNotEncrypted, Subject::network(&view.network.name), observed)
+                .remedy(TURN_ON)
         });
         let is_exposed = is_public(self.cx.config.announced());
         let exposed = others().find(|(_, node)| is_exposed || is_public(node.underlay));

@@ -9,8 +9,8 @@ use std::{
 
 use ipnetwork::IpNetwork;
 use portolan_model::{
-    DirectPort, PortBinding, PublishedPort, Restrictions, Scope, Service, ServiceId, ServiceView,
-    Snapshot, TaskId,
+    DirectPort, PortBinding, PublishedPort, Restrictions, Scope, ServiceId, ServiceView, Snapshot,
+    TaskId,
 };
 use portolan_plane::EnginePorts;
 use sandboxes::{Inventory, NetnsError, Sandbox};
@@ -101,9 +101,7 @@ impl ContainerPorts {
             it.direct.retain(|port| holders.get(&port.address).is_none_or(|holder| *holder == id));
             it.bindings.retain(|binding| !taken.contains(&(binding.protocol, binding.port)));
             let declared = it.owner.service.as_ref().and_then(|id| snapshot.declaration(id));
-            if let Some(view) =
-                declared.filter(|it| it.service.spec_version >= Service::FIRST_OF_SWARM)
-            {
+            if let Some(view) = declared.filter(|it| it.service.is_of_swarm()) {
                 it.owner = Owner::of(&view.service);
             }
             let is_gone = inventory.is_complete && inventory.is_current;

@@ -1,6 +1,7 @@
 //! The service or container behind an entrance.
 
-use portolan_model::{Restrictions, Service, ServiceId};
+use portolan_api::Subject;
+use portolan_model::{Restrictions, Service, ServiceId, Snapshot};
 use serde::{Deserialize, Serialize};
 
 /// A service or a container, with its restrictions. Later versions read its JSON.
@@ -22,5 +23,10 @@ impl Owner {
             restrictions: service.restrictions(),
             is_unknown: false,
         }
+    }
+
+    pub(crate) fn subject(&self, snapshot: &Snapshot) -> Subject {
+        let view = self.service.as_ref().and_then(|id| snapshot.declaration(id));
+        Subject::local(&self.name).of_service(view.map(|view| view.service.name.as_str()))
     }
 }

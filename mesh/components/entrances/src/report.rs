@@ -5,7 +5,9 @@ mod client;
 use std::collections::{BTreeMap, BTreeSet};
 
 use forwarding::trace::is_asked;
-use portolan_api::{Code, EntranceRow, HiddenClients, Problem, RestrictionRow, TraceFrontend};
+use portolan_api::{
+    Code, EntranceRow, HiddenClients, Problem, RestrictionRow, Subject, TraceFrontend,
+};
 use portolan_firewall::Family;
 use portolan_model::ServiceId;
 use portolan_plane::{Frontend, FrontendStatus};
@@ -39,11 +41,16 @@ struct Ports(BTreeMap<Frontend, BTreeSet<Family>>);
 impl Report<'_> {
     /// Returns the restrictions that do not hold, and the ports that `client_address` closes.
     pub fn problems(&self) -> Vec<Problem> {
-        let mut found: BTreeMap<(Code, &str, String, String), Ports> = BTreeMap::new();
+        let mut found: BTreeMap<(Code, Subject, String, String), Ports> = BTreeMap::new();
         for entrance in self.open() {
             let mut note = |code, effect: String, reason: String| {
                 found
-                    .entry((code, &entrance.owner.name, effect, reason))
+                    .entry((
+                        code,
+                        entrance.owner.subject(&self.forwarding.cx.snapshot),
+                        effect,
+                        reason,
+                    ))
                     .or_default()
                     .add(entrance);
             };
@@ -194,11 +201,11 @@ impl Report<'_> {
     /// Returns the problems of the ways that this node's list cannot have.
     fn beyond_the_list(&self) -> Vec<Problem> {
         let cx = self.forwarding.cx;
-        let problem = |subject: &str, observed: String| {
+        let problem = |subject: Subject, observed: String| {
             Problem::new(Code::RestrictionNotEnforced, subject, observed)
         };
-        let owners: BTreeSet<&String> =
-            self.status.on_host_network.iter().map(|it| &it.name).collect();
+        let owners: BTreeSet<Subject> =
+            self.status.on_host_network.iter().map(|it| it.subject(&cx.snapshot)).collect();
         let on_host = owners.into_iter().map(|owner| {
             let observed =
                 "its restrictions do not hold at the ports that it opens on the host's network";
@@ -215,7 +222,7 @@ impl Report<'_> {
                 (false, true) => "bans and its restrictions",
             };
             let observed = format!("{what} may not hold at its port {ports}: {UNKNOWN_BINDING}");
-            all.push(problem(&owner.name, observed).remedy(
+            all.push(problem(owner.subject(&cx.snapshot), observed).remedy(
                 "restrict that port in Docker's chain DOCKER-USER, or in a firewall before the node",
             ));
         }
@@ -225,7 +232,7 @@ impl Report<'_> {
         if self.bans.has_bans && has_containers && cx.docker.is_none() {
             let observed = "bans miss the clients that docker-proxy carries, such as IPv6 clients, because the agent follows no engine";
             all.push(
-                problem(Problem::THIS_NODE, observed.to_owned())
+                problem(Problem::THIS_NODE.into(), observed.to_owned())
                     .remedy("set `docker` in the agent's configuration"),
             );
         }
@@ -234,7 +241,7 @@ impl Report<'_> {
         let mut restricted = views.filter(|it| !it.service.restrictions().is_none());
         if self.status.is_pending && restricted.any(|it| it.service.is_of_swarm()) {
             let observed = "the agent is still starting, so the services' restrictions may not hold at the ports that Docker serves";
-            all.push(problem(Problem::THIS_NODE, observed.to_owned()).remedy(
+            all.push(problem(Problem::THIS_NODE.into(), observed.to_owned()).remedy(
                 "if this lasts, check that Docker and `nft list tables` answer on this node",
             ));
         }

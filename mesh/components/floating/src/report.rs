@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
 use base::Context;
-use portolan_api::{AddressMove, AddressRow, Code, Problem};
+use portolan_api::{AddressMove, AddressRow, Code, Problem, Subject};
 use portolan_model::{
     AddressMode, AddressOptions, AddressView, Claim, Fitness, HostServices, NodeId,
 };
@@ -36,7 +36,8 @@ impl Report<'_> {
     pub fn problems(&self) -> impl Iterator<Item = Problem> + use<> {
         self.addresses().into_iter().flat_map(|row| {
             row.problems.into_iter().map(move |problem| {
-                Problem::new(Code::AddressFailed, format!("address {}", row.address), problem)
+                let subject = Subject::local(format!("address {}", row.address));
+                Problem::new(Code::AddressFailed, subject.named(row.address), problem)
             })
         })
     }

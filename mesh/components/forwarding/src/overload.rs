@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_ebpf::EbpfPlane;
 use portolan_plane::{Frontend, Planes};
 use portolan_relay::Relay;
@@ -37,7 +37,7 @@ impl Overload {
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         let flooded = self.flooded.iter().map(|(frontend, name)| {
             let observed = format!("{frontend} {FLOODED}");
-            Problem::new(Code::PortFlooded, format!("service {name}"), observed)
+            Problem::new(Code::PortFlooded, Subject::service(name), observed)
         });
         let full = "the fast path's table of established flows was nearly full in the last minute, and further connections may break";
         flooded.chain(self.is_table_full.then(|| Problem::of_node(Code::FlowTableFull, full)))

@@ -9,7 +9,7 @@ mod ipv6;
 use std::collections::BTreeMap;
 
 use base::Context;
-use portolan_api::{Code, PlaneRow, PortRow, Problem};
+use portolan_api::{Code, PlaneRow, PortRow, Problem, Subject};
 use portolan_model::{PlaneChoice, ServiceId};
 use portolan_plane::{BackendState, Frontend, FrontendSpec, FrontendStatus, PlaneKind, Server};
 
@@ -331,10 +331,10 @@ fn of_frontends(
     match spec {
         Some(spec) => Problem::new(
             code,
-            format!("service {}", spec.service_name),
+            Subject::service(&spec.service_name),
             format!("{frontends}: {observed}"),
         ),
-        None => Problem::new(code, frontends, observed),
+        None => Problem::new(code, Subject::local(frontends), observed),
     }
 }
 

@@ -1,7 +1,9 @@
 //! The events between two snapshots. Only a task's own node reports it, because only that one knows the causes.
 
+use std::net::IpAddr;
+
 use imbl::ordmap::DiffItem;
-use portolan_api::Event;
+use portolan_api::{Event, TaskExit};
 use portolan_model::{NodeId, NodeState, ServiceId, Snapshot, TaskId, TaskState, TaskView};
 
 use crate::{
@@ -22,6 +24,21 @@ pub trait TaskFacts {
     fn reason(&self, task: &TaskId) -> Option<String>;
     /// Returns how the task's container has ended.
     fn exit(&self, task: &TaskId) -> Option<String>;
+    /// Returns the exit code of the task's container.
+    fn exit_code(&self, task: &TaskId) -> Option<i32>;
+    /// Returns what the Swarm expects of a service. Only a manager knows that.
+    fn expectation(&self, service: &ServiceId) -> Option<Expectation>;
+}
+
+/// What a Swarm expects of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expectation {
+    /// It is a job, or is scaled to 0.
+    MayEnd,
+    /// It replaces tasks that end.
+    Runs,
+    /// The same, and the last task has failed or cannot start.
+    Fails,
 }
 
 pub(crate) fn between(
@@ -69,20 +86,34 @@ pub(crate) fn between(
             DiffItem::Remove(_, old) => task(before, Some(old), None, facts, now),
         }
     }));
-    all.extend(after.addresses.iter().filter_map(|(ip, view)| {
-        let (node, claim) = *after.holders(view).first()?;
-        let old = before.addresses.get(ip).and_then(|it| Some(before.holders(it).first()?.0));
-        let holder = after.node_name(&node);
-        let from = claim.from.as_ref().map(|it| format!(" from {it}")).unwrap_or_default();
-        let text = format!("has moved{from} to {holder}; the reason is `{}`", claim.reason);
-        let names = [ip.to_string(), holder]
-            .into_iter()
-            .chain(claim.from.clone())
-            .chain(view.services.iter().cloned());
-        (old != Some(node))
-            .then(|| Kind::AddressMoved.event(format!("address {ip}"), names.collect(), text, now))
-    }));
+    all.extend(after.addresses.keys().filter_map(|ip| address_move(before, after, *ip, now)));
     all
+}
+
+/// Returns the move of a floating address, at the time of its claim. A node that was cut off learns of it late, and finds claims
+/// again that have never changed.
+fn address_move(before: &Snapshot, after: &Snapshot, ip: IpAddr, now: u64) -> Option<Event> {
+    let view = after.addresses.get(&ip)?;
+    let (node, claim) = *after.holders(view).first()?;
+
+    let earlier = before.addresses.get(&ip);
+    let old = earlier.and_then(|view| Some(before.holders(view).first()?.0));
+    let was_known = earlier.is_some_and(|view| {
+        view.claims().iter().any(|(owner, _, known)| *owner == node && known.term == claim.term)
+    });
+    let has_won_contest =
+        before.nodes.contains_key(&node) && old.is_some_and(|old| after.nodes.contains_key(&old));
+    if old == Some(node) || was_known && !has_won_contest {
+        return None;
+    }
+
+    let holder = after.node_name(&node);
+    let from = claim.from.as_ref().map(|it| format!(" from {it}")).unwrap_or_default();
+    let text = format!("has moved{from} to {holder}; the reason is `{}`", claim.reason);
+    let names = [ip.to_string(), holder].into_iter().chain(claim.from.clone());
+    let names = names.chain(view.services.iter().cloned()).collect();
+    let time_ms = if was_known { now } else { claim.since_ms };
+    Some(Kind::AddressMoved.event(format!("address {ip}"), names, text, time_ms))
 }
 
 fn task(
@@ -96,19 +127,30 @@ fn task(
     let view = snapshot.services.get(task.service.as_ref()?)?;
     let detail =
         |word: &str, text: Option<String>| text.map(|it| format!("{word}{it}")).unwrap_or_default();
+    let serves = new.is_some_and(TaskView::is_healthy_itself);
+    let mut exit = None;
     let (kind, text) = match [old, new].map(|it| it.map(|view| view.task.state)) {
         [old, new] if old == new => return None,
-        [None, new] => (Kind::TaskStarted, {
-            let ready = if new == Some(TaskState::Healthy) { ", and gets connections" } else { "" };
+        [None, _] => (Kind::TaskStarted, {
+            let ready = if serves { ", and gets connections" } else { "" };
             let verb =
                 if facts.is_old(&task.id, now) { "was found running" } else { "has started" };
             format!("{verb}{}{ready}", detail(" with the image ", facts.image(&task.id)))
         }),
         [old, None] => {
-            let verb = if old == Some(TaskState::Draining) { "was stopped" } else { "has ended" };
+            let was_stopped = old == Some(TaskState::Draining);
+            exit = match facts.exit_code(&task.id) {
+                _ if was_stopped => Some(TaskExit::Stopped),
+                Some(0) => Some(TaskExit::Completed),
+                code => code.map(|_| TaskExit::Failed),
+            };
+            let verb = if was_stopped { "was stopped" } else { "has ended" };
             (Kind::TaskEnded, format!("{verb}{}", detail(": ", facts.exit(&task.id))))
         }
-        [_, Some(TaskState::Healthy)] => (Kind::TaskHealthy, "gets connections".to_owned()),
+        [_, Some(TaskState::Healthy)] => {
+            let text = if serves { "gets connections" } else { "is healthy, but its weight is 0" };
+            (Kind::TaskHealthy, text.to_owned())
+        }
         [Some(TaskState::Healthy), Some(TaskState::Starting)] | [_, Some(TaskState::Unhealthy)] => {
             (
                 Kind::TaskUnhealthy,
@@ -121,7 +163,7 @@ fn task(
     let mut event =
         kind.of_service(view, format!("task {} on {node} {text}", snapshot.task_name(task)), now);
     event.names.push(node);
-    Some(event)
+    Some(Event { exit, ..event })
 }
 
 /// A node that is only silent stays in the snapshot, and has a problem instead.
@@ -177,14 +219,11 @@ fn nodes(before: &Snapshot, after: &Snapshot, now: u64) -> Vec<Event> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use portolan_model::Service;
-
+pub(crate) mod testing {
     use super::*;
 
-    struct Crashed;
+    /// The facts of a node whose tasks exit with code 3.
+    pub(crate) struct Crashed(pub Option<Expectation>);
 
     impl TaskFacts for Crashed {
         fn updated(&self) -> &[(ServiceId, String)] {
@@ -206,7 +245,24 @@ mod tests {
         fn exit(&self, _: &TaskId) -> Option<String> {
             Some("exit code 3".into())
         }
+
+        fn exit_code(&self, _: &TaskId) -> Option<i32> {
+            Some(3)
+        }
+
+        fn expectation(&self, _: &ServiceId) -> Option<Expectation> {
+            self.0
+        }
     }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use portolan_model::{AddressPart, AddressView, Claim, Service};
+
+    use super::{testing::Crashed, *};
 
     #[test]
     fn a_new_leader_of_the_swarm_updates_no_service() {
@@ -217,21 +273,40 @@ mod tests {
             service.spec_version = Service::FIRST_OF_SWARM + (index << 20);
             snapshot
         };
-        assert_eq!(between(&with_version(7), &with_version(90), &Crashed, 1), []);
+        assert_eq!(between(&with_version(7), &with_version(90), &Crashed(None), 1), []);
     }
 
     #[test]
     fn a_task_that_is_older_than_its_record_has_not_just_started() {
         let after = portolan_fixtures::context().snapshot;
         let before = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&after) };
-        let events = between(&before, &after, &Crashed, 1);
+        let events = between(&before, &after, &Crashed(None), 1);
         assert!(events[0].text.starts_with("task web.1 on n1 was found running"), "{events:?}");
+    }
+
+    #[test]
+    fn a_node_that_was_cut_off_reports_only_real_moves_at_their_own_time() {
+        let ip: IpAddr = "192.0.2.100".parse().unwrap();
+        let held = |term| {
+            let mut snapshot = Snapshot::clone(&portolan_fixtures::context().snapshot);
+            let claim =
+                Claim { term, since_ms: 5, reason: "new".into(), from: None, is_pending: false };
+            let part = AddressPart { claim: Some(claim), ..AddressPart::default() };
+            let mut view = AddressView::default();
+            view.parts.insert(snapshot.me, part);
+            snapshot.addresses.insert(ip, view);
+            snapshot
+        };
+        let mut cut_off = held(1);
+        cut_off.nodes.clear();
+        assert_eq!(address_move(&cut_off, &held(1), ip, 9), None);
+        assert_eq!(address_move(&cut_off, &held(2), ip, 9).unwrap().time_ms, 5);
     }
 
     #[test]
     fn changes_are_told_by_name_and_with_their_causes() {
         let before = portolan_fixtures::context().snapshot;
-        assert_eq!(between(&before, &before, &Crashed, 1), []);
+        assert_eq!(between(&before, &before, &Crashed(None), 1), []);
         let mut after = Snapshot::clone(&before);
         after.tasks.clear();
         let id = after.services.keys().next().unwrap().clone();
@@ -240,7 +315,7 @@ mod tests {
         Arc::make_mut(after.nodes.get_mut(&before.me).unwrap()).is_cordoned = true;
         Arc::make_mut(&mut after.roles).restriction = Some(1);
         let texts: Vec<String> =
-            between(&before, &after, &Crashed, 1).into_iter().map(|it| it.text).collect();
+            between(&before, &after, &Crashed(None), 1).into_iter().map(|it| it.text).collect();
         assert_eq!(
             texts,
             [

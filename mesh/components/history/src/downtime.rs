@@ -40,14 +40,21 @@ pub(crate) fn follow(all: &mut Downtimes, before: &Snapshot, after: &Snapshot, n
         }
         true
     });
-    for view in touched(before, after).filter(|view| lacks_task(after, view)) {
+    for view in touched(before, after) {
+        let is_idle = after.service_state(view) == ServiceState::Idle;
         let earlier = before.services.get(&view.service.id);
         let tasks = earlier.into_iter().flat_map(|view| before.tasks_behind(view));
         let nodes: BTreeSet<NodeId> = tasks.map(|task| task.node).collect();
-        if nodes.is_empty() && after.service_state(view) == ServiceState::Idle {
+        let has_lost_tasks = if is_idle { !nodes.is_empty() } else { lacks_task(after, view) };
+        if !has_lost_tasks {
             continue;
         }
         let downtime = all.entry(view.service.id.clone()).or_default();
+        if !lacks_task(after, view) {
+            // It may be a finished job. If a manager knows better, its report needs the nodes.
+            downtime.last_nodes = nodes;
+            continue;
+        }
         if downtime.since_ms.is_none() && now_ms > downtime.ended_ms + SERIES_PAUSE_MS {
             downtime.in_series = 0;
         }

@@ -32,9 +32,10 @@ use problems::OpenProblems;
 use repeats::Limiter;
 use store::Store;
 
-pub use changes::TaskFacts;
+pub use changes::{Expectation, TaskFacts};
 pub use downtime::{Downtime, Downtimes};
 pub use event::Kind;
+pub use summary::{fully_held, mark_held};
 
 /// The number of events that are also kept in memory, for a disk that fails or lags.
 const IN_MEMORY: usize = 500;
@@ -139,7 +140,7 @@ impl History {
             .as_ref()
             .map(|it| changes::between(it, snapshot, tasks, now))
             .unwrap_or_default();
-        events.extend(state.checkpoint.outages.follow(before.as_deref(), snapshot, now));
+        events.extend(state.checkpoint.outages.follow(before.as_deref(), snapshot, tasks, now));
         let nothing = Snapshot::empty(snapshot.me);
         let earlier = before.as_deref().unwrap_or(&nothing);
         downtime::follow(&mut state.downtimes, earlier, snapshot, base::monotonic_ms());

@@ -1,15 +1,17 @@
-//! The times in which the published ports of a service have no healthy task, and the clients that come meanwhile.
+//! The times in which a service has no healthy task, and the clients that come to its published ports meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use forwarding::planes::PlanesStats;
-use portolan_api::{AffectedClients, Event};
+use portolan_api::{AffectedClients, Event, Loss};
 use portolan_model::{
-    Availability, NodeId, Protocol, ServiceId, ServiceState, ServiceView, Snapshot, TaskId,
+    Availability, NodeId, Protocol, ServiceId, ServiceState, ServiceView, Snapshot, Standing,
+    TaskId, TaskState,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    changes::{Expectation, TaskFacts},
     downtime::touched,
     event::{self, Kind},
 };
@@ -18,6 +20,13 @@ use crate::{
 const AFTERMATH_MS: u64 = 60_000;
 /// The most nodes that an event names.
 const MAX_NODES: usize = 3;
+/// The shortest gap of a service without ports that counts. The records of two nodes may arrive in either order, and a stopping
+/// task still answers for this long.
+const MIN_GAP_MS: u64 = 2000;
+/// The time within which Swarm replaces a server's task. A later successor may be the next run of a job.
+const REPLACEMENT_MS: u64 = 30_000;
+/// The time within which a manager learns that a task has failed.
+const VERDICT_MS: u64 = 120_000;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outages(BTreeMap<ServiceId, Outage>);
@@ -44,6 +53,19 @@ struct Outage {
     /// True if it has ended because the service's ports were closed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_unpublished: bool,
+    /// True if the service had no published port at the beginning.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_internal: bool,
+    /// Set while the gap may only be the pause between two runs of a job. Nothing is recorded until that is ruled out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    doubt: Option<Doubt>,
+}
+
+/// The end of the last task of a service without ports.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Doubt {
+    /// True if Swarm has stopped the task, as in an update.
+    was_stopped: bool,
 }
 
 /// The numbers of held, failed, unanswered and abandoned clients, by plane and port, and then by task. `None` stands for those that reached no task.
@@ -64,13 +86,48 @@ impl Outages {
         &mut self,
         before: Option<&Snapshot>,
         after: &Snapshot,
+        facts: &dyn TaskFacts,
         now: u64,
     ) -> Vec<Event> {
+        let mut events = self.settle_doubts(after, facts, now);
+        events.extend(self.end(after, now));
+        events.extend(before.into_iter().flat_map(|before| self.begin(before, after, facts, now)));
+        events
+    }
+
+    /// Returns the beginnings of the gaps that have turned out to be outages, and forgets those that have not.
+    fn settle_doubts(&mut self, after: &Snapshot, facts: &dyn TaskFacts, now: u64) -> Vec<Event> {
         let mut events = Vec::new();
-        for (id, outage) in self.0.iter_mut().filter(|(_, it)| it.ended_ms.is_none()) {
-            let text = match published_state(after, id) {
+        self.0.retain(|id, outage| {
+            let Some(doubt) = outage.doubt else { return true };
+            let lasted_ms = now.saturating_sub(outage.began.time_ms);
+            let has_successor = after.tasks_of(id).any(|task| task.state != TaskState::Draining);
+            let is_outage = match facts.expectation(id) {
+                None | Some(Expectation::MayEnd) => return false,
+                Some(Expectation::Runs) => {
+                    doubt.was_stopped || has_successor && lasted_ms <= REPLACEMENT_MS
+                }
+                Some(Expectation::Fails) => true,
+            };
+            if is_outage && lasted_ms >= MIN_GAP_MS {
+                outage.doubt = None;
+                events.push(outage.began.clone());
+                return true;
+            }
+            lasted_ms < VERDICT_MS && state(after, id) != Some(ServiceState::Serving)
+        });
+        events
+    }
+
+    fn end(&mut self, after: &Snapshot, now: u64) -> Vec<Event> {
+        let mut events = Vec::new();
+        let open = self.0.iter_mut().filter(|(_, it)| it.ended_ms.is_none() && it.doubt.is_none());
+        for (id, outage) in open {
+            let is_watched = outage.is_internal || has_ports(after, id);
+            let text = match state(after, id).filter(|_| is_watched) {
                 Some(ServiceState::Serving) => "has a healthy task again",
                 Some(ServiceState::ScaledToZero) => "is scaled to 0, which ends its outage",
+                None if outage.is_internal => "is gone, which ends its outage",
                 None => {
                     outage.is_unpublished = true;
                     "is no longer published, so further clients are refused and not counted"
@@ -89,20 +146,53 @@ impl Outages {
             let lasted_ms = (!outage.is_adopted).then(|| now.saturating_sub(outage.began.time_ms));
             events.push(Event { lasted_ms, ..outage.event(Kind::OutageEnded, text, now) });
         }
-        let Some(before) = before else { return events };
+        events
+    }
+
+    fn begin(
+        &mut self,
+        before: &Snapshot,
+        after: &Snapshot,
+        facts: &dyn TaskFacts,
+        now: u64,
+    ) -> Vec<Event> {
+        let mut events = Vec::new();
         for view in touched(before, after) {
             let id = &view.service.id;
-            if published_state(before, id) == Some(ServiceState::Serving)
-                && published_state(after, id)
-                    .is_some_and(|state| state.is_down() || state == ServiceState::Idle)
-            {
-                let began = loss(before, after, view, now);
-                let earlier = self.0.remove(id);
-                events.extend(earlier.as_ref().and_then(Outage::toll));
-                events.push(began.clone());
-                let counters = earlier.map(|it| it.counters).unwrap_or_default();
-                self.0.insert(id.clone(), Outage { counters, ..Outage::new(began) });
+            let is_lost = state(before, id) == Some(ServiceState::Serving)
+                && state(after, id).is_some_and(|it| it.is_down() || it == ServiceState::Idle);
+            if !is_lost {
+                continue;
             }
+
+            let mut outage = Outage::new(loss(before, after, view, now));
+            outage.is_internal = view.ports.is_empty();
+            let is_ill = after.tasks_behind(view).any(|task| {
+                task.state == TaskState::Unhealthy || task.standing != Standing::Normal
+            });
+            match facts.expectation(id) {
+                _ if !outage.is_internal => {}
+                Some(Expectation::MayEnd) => continue,
+                // A canary's tasks are judged with its primary.
+                _ if view.links.primary.is_some() => continue,
+                _ if is_ill => {}
+                None => continue,
+                Some(_) => {
+                    outage.began.loss = Some(Loss::Wanted);
+                    outage.doubt = Some(Doubt {
+                        was_stopped: after
+                            .tasks_behind(view)
+                            .any(|task| task.state == TaskState::Draining),
+                    });
+                }
+            }
+
+            if let Some(earlier) = self.0.remove(id) {
+                events.extend(earlier.toll());
+                outage.counters = earlier.counters;
+            }
+            events.extend(outage.doubt.is_none().then(|| outage.began.clone()));
+            self.0.insert(id.clone(), outage);
         }
         events
     }
@@ -113,7 +203,8 @@ impl Outages {
         let mut events = Vec::new();
         for (id, view) in &first.services {
             let is_known = self.0.get(id).is_some_and(|it| it.ended_ms.is_none());
-            if !is_known && published_state(first, id).is_some_and(ServiceState::is_down) {
+            let is_down = state(first, id).is_some_and(ServiceState::is_down);
+            if !is_known && is_down && has_ports(first, id) {
                 let text = "has no healthy task when the agent starts".to_owned();
                 let began = Kind::OutageBegan.of_service(view, text, now);
                 let outage = Outage { is_tentative: true, is_adopted: true, ..Outage::new(began) };
@@ -130,7 +221,7 @@ impl Outages {
             if !outage.is_tentative || outage.ended_ms.is_some() {
                 return true;
             }
-            let lasts = published_state(now, id).is_some_and(ServiceState::is_down);
+            let lasts = state(now, id).is_some_and(ServiceState::is_down);
             outage.is_tentative = false;
             events.extend(lasts.then(|| outage.began.clone()));
             lasts
@@ -219,6 +310,8 @@ impl Outage {
             is_tentative: false,
             is_adopted: false,
             is_unpublished: false,
+            is_internal: false,
+            doubt: None,
         }
     }
 
@@ -243,10 +336,14 @@ impl Outage {
     }
 }
 
-/// Returns the state of a service that has published ports. One closed port among others has the events of its problem, and
-/// must not hide a later outage of the others.
-fn published_state(snapshot: &Snapshot, id: &ServiceId) -> Option<ServiceState> {
-    let view = snapshot.services.get(id).filter(|view| !view.ports.is_empty())?;
+fn has_ports(snapshot: &Snapshot, id: &ServiceId) -> bool {
+    snapshot.services.get(id).is_some_and(|view| !view.ports.is_empty())
+}
+
+/// Returns the state of a service. One closed port among others has the events of its problem, and must not hide a later outage
+/// of the others.
+fn state(snapshot: &Snapshot, id: &ServiceId) -> Option<ServiceState> {
+    let view = snapshot.services.get(id)?;
     Some(match snapshot.service_state(view) {
         ServiceState::PartlyClosed => ServiceState::Serving,
         other => other,
@@ -271,70 +368,14 @@ fn loss(before: &Snapshot, after: &Snapshot, view: &ServiceView, now: u64) -> Ev
         ServiceState::PortClosed | ServiceState::NeverListened => ": it does not listen",
         _ => "",
     };
-    let text =
-        format!("has lost its last healthy task for {ports}, on {}{detail}", nodes.join(", "));
+    let ports = if ports.is_empty() { ports } else { format!(" for {ports}") };
+    let text = format!("has lost its last healthy task{ports}, on {}{detail}", nodes.join(", "));
     let mut event = Kind::OutageBegan.of_service(view, text, now);
+    let has_lost_node = after.tasks_behind(view).any(|task| task.standing != Standing::Normal);
+    event.loss = Some(if has_lost_node { Loss::Node } else { Loss::Task });
     event.names.extend(ids.iter().take(MAX_NODES).map(|id| before.node_name(id)));
     event
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_outage_ends_also_after_a_restart() {
-        let up = portolan_fixtures::context().snapshot;
-        let down = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&up) };
-        let mut outages = Outages::default();
-        assert_eq!(outages.follow(None, &down, 1000), []);
-        assert_eq!(outages.follow(Some(&down), &up, 2000), []);
-        assert_eq!(
-            outages.follow(Some(&up), &down, 3000)[0].text,
-            "has lost its last healthy task for 8080/tcp, 9090/udp, on n1"
-        );
-        let mut outages: Outages =
-            serde_json::from_value(serde_json::to_value(outages).unwrap()).unwrap();
-        assert_eq!(outages.follow(None, &up, 9000)[0].line(), "has a healthy task again after 6 s");
-        assert_eq!(outages.count(&PlanesStats::default(), 9000), []);
-        assert!(outages.is_empty());
-    }
-
-    #[test]
-    fn an_agent_that_starts_during_an_outage_counts_its_clients_at_once() {
-        let up = portolan_fixtures::context().snapshot;
-        let mut down = Snapshot::clone(&up);
-        for id in up.tasks.keys() {
-            down.tasks[id].state = portolan_model::TaskState::Starting;
-        }
-        let adopted = || {
-            let mut outages = Outages::default();
-            outages.adopt(&down, 0);
-            outages.0.values_mut().for_each(|it| it.clients.failed = 50);
-            outages
-        };
-        let mut short = adopted();
-        assert_eq!(short.follow(Some(&down), &up, 9000), []);
-        assert_eq!(short.confirm(&up), []);
-        let toll = short.count(&PlanesStats::default(), 9000);
-        assert_eq!(toll[0].clients.unwrap().failed, 50);
-        let mut long = adopted();
-        assert_eq!(long.confirm(&down)[0].text, "has no healthy task when the agent starts");
-        assert_eq!(long.follow(Some(&down), &up, 60_000)[0].line(), "has a healthy task again");
-    }
-
-    #[test]
-    fn the_absence_of_an_agent_does_not_lengthen_an_outage() {
-        let up = portolan_fixtures::context().snapshot;
-        let down = Snapshot { tasks: imbl::OrdMap::new(), ..Snapshot::clone(&up) };
-        let mut outages = Outages::default();
-        outages.follow(Some(&up), &down, 0);
-        outages.resume_after_gap();
-        let mut outages: Outages =
-            serde_json::from_value(serde_json::to_value(outages).unwrap()).unwrap();
-        assert_eq!(
-            outages.follow(None, &up, 3_600_000)[0].line(),
-            "has a healthy task again, perhaps since earlier: this node was without an agent meanwhile"
-        );
-    }
-}
+mod tests;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use portolan_api::{Event, Problem};
-use portolan_model::{ServiceView, Snapshot};
+use portolan_model::Snapshot;
 use serde::{Deserialize, Serialize};
 
 use crate::event::{self, Kind};
@@ -119,39 +119,13 @@ fn began(problem: &Problem, snapshot: &Snapshot, node: &str, now: u64) -> Event 
     } else {
         problem.subject.clone()
     };
-    let mut names = Vec::new();
-    // A subject is a kind and a name, such as `task web.1` or `port *:80/tcp of web`.
-    for word in subject.split(' ').skip(1).filter(|it| !["of", "node"].contains(it)) {
-        let word = word.trim_matches(['(', ')']);
-        let of_task = word.rsplit_once('.').map_or(word, |(service, _)| service);
-        match snapshot
-            .services
-            .values()
-            .find(|it| [word, of_task].contains(&it.service.name.as_str()))
-        {
-            Some(view) => names.extend(event::names(view)),
-            None => names.push(
-                word.rsplit_once(':')
-                    .filter(|(_, port)| port.contains('/'))
-                    .map_or(word, |it| it.1)
-                    .to_owned(),
-            ),
-        }
-    }
-    let publishes = |view: &&ServiceView| {
-        event::ports(view.ports.iter()).iter().any(|port| names.contains(port))
-    };
-    let owner =
-        subject.starts_with("port ").then(|| snapshot.services.values().find(publishes)).flatten();
-    names.extend(owner.map(|view| view.service.name.clone()));
-    names.extend(owner.and_then(|view| view.service.stack.clone()));
-    // A subject such as `docker` or `plane ebpf` is a part of this node.
-    if !["service ", "member ", "Swarm", "network ", "node "]
-        .iter()
-        .any(|it| subject.starts_with(it))
-    {
-        names.push(node.to_owned());
-    }
+
+    let about = problem.about();
+    let view = about.service.as_ref().and_then(|name| snapshot.find_service(name));
+    let mut names = view.map_or_else(|| Vec::from_iter(about.service), event::names);
+    names.extend(about.node.into_iter().chain(about.name));
+    names.extend(about.is_local.then(|| node.to_owned()));
+
     let text = format!("{} {}: {}", problem.severity.word(), problem.code, problem.observed);
     Event {
         problem: Some(problem.code.clone()),
@@ -161,7 +135,7 @@ fn began(problem: &Problem, snapshot: &Snapshot, node: &str, now: u64) -> Event 
 
 #[cfg(test)]
 mod tests {
-    use portolan_api::Code;
+    use portolan_api::{Code, Subject};
 
     use super::*;
 
@@ -172,8 +146,9 @@ mod tests {
         for (second, is_there) in
             (0..).step_by(2).zip("xx....xxxx.xx.x.....".chars().map(|it| it == 'x'))
         {
-            let problem = is_there
-                .then(|| Problem::new(Code::ServiceOutOfRotation, "service web", "it is ill"));
+            let problem = is_there.then(|| {
+                Problem::new(Code::ServiceOutOfRotation, Subject::service("web"), "it is ill")
+            });
             events.extend(open.follow(problem.as_slice(), &snapshot, "n1", false, second * 1000));
         }
         let lines: Vec<_> = events.iter().map(|it| (it.time_ms / 1000, it.line())).collect();
@@ -190,7 +165,7 @@ mod tests {
     #[test]
     fn an_end_that_the_node_has_not_watched_has_no_duration() {
         let snapshot = portolan_fixtures::context().snapshot;
-        let problem = [Problem::new(Code::ServiceTasksFail, "service web", "they exit")];
+        let problem = [Problem::new(Code::ServiceTasksFail, Subject::service("web"), "they exit")];
         for (has_gap, stays_manager, end) in [
             (false, true, "has ended after 20 s"),
             (true, true, event::UNWATCHED),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use portolan_api::{AffectedClients, Event, Repeats};
+use portolan_api::{AffectedClients, Event, Repeats, TaskExit};
 use serde::{Deserialize, Serialize};
 
 use crate::event::Kind;
@@ -58,6 +58,10 @@ impl Limiter {
             let of_kind = self.0.entry(event.code.clone()).or_default();
             let mut key =
                 format!("{} {}", event.subject, event.problem.as_deref().unwrap_or_default());
+            // A job's successful runs must not swallow a failed one.
+            if event.exit == Some(TaskExit::Completed) {
+                key.push_str("completed");
+            }
             let is_crowded = of_kind.len() >= MAX_SERIES && !of_kind.contains_key(&key);
             if is_crowded {
                 key.clear();

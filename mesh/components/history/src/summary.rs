@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use portolan_api::{AffectedClients, Code, Event, time_span};
+use portolan_api::{AffectedClients, Code, Event, Events, Loss, Outage, TaskExit};
 
 use crate::{downtime::SERIES_PAUSE_MS, event::Kind};
 
@@ -31,7 +31,10 @@ pub(crate) fn of(events: &[Event], nodes: usize) -> Vec<Event> {
     for event in events {
         let all = by_service.entry(&event.subject).or_default();
         if event.code == began {
-            begin(all, event, 2 * event.seen_by.len() < nodes);
+            if !is_end_of_run(events, event) {
+                let is_local = 2 * event.seen_by.len() < nodes && event.loss != Some(Loss::Wanted);
+                begin(all, events, event, is_local);
+            }
             continue;
         }
         let mut witnessed = all.iter_mut().filter(|series| {
@@ -52,124 +55,171 @@ pub(crate) fn of(events: &[Event], nodes: usize) -> Vec<Event> {
     all
 }
 
+/// Returns the services of the outages in which, by the counts of all nodes, every client was held and then served.
+pub fn fully_held(all: &Events) -> impl Iterator<Item = &str> {
+    let outages = all.outages.iter().filter(|event| was_fully_held(event, all));
+    outages.filter_map(|event| Some(event.outage.as_ref()?.service.as_str()))
+}
+
+/// Marks those outages as held. `can_hold_all` returns false for a service with clients that are neither held nor counted.
+pub fn mark_held(all: &mut Events, can_hold_all: impl Fn(&str) -> bool) {
+    let mut outages = std::mem::take(&mut all.outages);
+    for event in outages.iter_mut().filter(|event| was_fully_held(event, all)) {
+        if let Some(outage) = event.outage.as_mut().filter(|it| can_hold_all(&it.service)) {
+            outage.is_held = true;
+            event.text = outage.to_string();
+        }
+    }
+    all.outages = outages;
+}
+
+fn was_fully_held(summary: &Event, all: &Events) -> bool {
+    let Some(outage) = summary.outage.as_ref().filter(|it| it.length_ms.is_some()) else {
+        return false;
+    };
+    let only_held = |clients: AffectedClients| {
+        clients.held > 0
+            && clients == AffectedClients { held: clients.held, ..AffectedClients::default() }
+    };
+    outage.clients.is_some_and(only_held)
+        && all.unanswered.is_empty()
+        && summary.seen_by.len() >= all.answered.len()
+}
+
+/// Returns true if a service without ports has no task because that exited with code 0. It is then a job with a restart delay.
+fn is_end_of_run(events: &[Event], began: &Event) -> bool {
+    let mut near =
+        between(events, began, began.time_ms.saturating_sub(SKEW_MS), began.time_ms + SKEW_MS);
+    began.loss == Some(Loss::Wanted) && near.any(|event| event.exit == Some(TaskExit::Completed))
+}
+
 /// Adds the beginning of an outage to the series of its service.
-fn begin<'a>(all: &mut Vec<Series<'a>>, event: &'a Event, is_local: bool) {
-    let first_ms = event.repeats.map_or(event.time_ms, |repeats| repeats.first_ms);
-    let count = event.repeats.map_or(1, |repeats| repeats.count);
+fn begin<'a>(all: &mut Vec<Series<'a>>, events: &[Event], event: &'a Event, is_local: bool) {
     // An agent that starts during an outage reports its beginning once more.
     if all.iter().any(|series| series.end.is_none() && (is_local || !series.is_local)) {
         return;
     }
     match all.iter_mut().rfind(|series| series.is_local == is_local) {
-        Some(last) if last.end.is_some_and(|end| first_ms <= end.time_ms + SERIES_PAUSE_MS) => {
+        Some(last) if last.goes_on_with(events, event) => {
             last.end = None;
-            last.count += count;
+            last.count += event.count();
         }
-        _ => all.push(Series { first: event, is_local, count, end: None, clients: None }),
+        _ => all.push(Series {
+            first: event,
+            is_local,
+            count: event.count(),
+            end: None,
+            clients: None,
+        }),
     }
 }
 
+/// Returns the events of the service of `outage` in a period.
+fn between<'a>(
+    events: &'a [Event],
+    outage: &'a Event,
+    from_ms: u64,
+    to_ms: u64,
+) -> impl Iterator<Item = &'a Event> {
+    let later = events.iter().skip(events.partition_point(|event| event.time_ms < from_ms));
+    // The first name is that of the service, which the events of its canaries have too.
+    later
+        .take_while(move |event| event.time_ms <= to_ms)
+        .filter(|event| outage.names.first().is_some_and(|service| event.names.contains(service)))
+}
+
 impl Series<'_> {
+    /// Returns true if the next gap belongs to this series. After a single gap, another change of the service is another cause.
+    fn goes_on_with(&self, events: &[Event], next: &Event) -> bool {
+        let Some(end) = self.end else { return false };
+        let changed = Kind::ServiceChanged.code();
+        let mut since = between(events, next, end.time_ms, next.first_ms() + SKEW_MS);
+
+        next.first_ms() <= end.time_ms + SERIES_PAUSE_MS
+            && (self.count > 1 || !since.any(|event| event.code == changed))
+    }
+
     fn summary(&self, events: &[Event]) -> Event {
-        let begin_ms = self.first.repeats.map_or(self.first.time_ms, |repeats| repeats.first_ms);
-        let end_ms = self.end.map_or(u64::MAX, |end| end.time_ms);
-        // The first name is that of the service, which the events of its canaries have too.
-        let between = |from_ms: u64, to_ms: u64| {
-            let later = events.iter().skip(events.partition_point(|event| event.time_ms < from_ms));
-            later.take_while(move |event| event.time_ms <= to_ms).filter(|event| {
-                self.first.names.first().is_some_and(|service| event.names.contains(service))
-            })
+        let begin_ms = self.first.first_ms();
+        let watched_end = self.end.filter(|end| end.lasted_ms.is_some());
+        let outage = Outage {
+            service: self.first.names.first().cloned().unwrap_or_default(),
+            has_ended: self.end.is_some(),
+            length_ms: watched_end.and_then(|end| match self.count {
+                1 => end.lasted_ms,
+                _ => Some(end.time_ms.saturating_sub(begin_ms)),
+            }),
+            gaps: self.count,
+            clients: self.clients,
+            is_held: false,
+            cause: self.cause(events),
         };
-        let during = || between(begin_ms.saturating_sub(SKEW_MS), end_ms);
-        // These texts go on from their subject.
-        let predicates = [Kind::ServiceChanged, Kind::OutageBegan].map(Kind::code);
-        let quote = |event: &Event| match &event.subject {
-            other if *other != self.first.subject => format!("{other}: {}", event.text),
-            _ if predicates.contains(&event.code) => format!("it {}", event.text),
-            _ => event.text.clone(),
+        Event {
+            time_ms: begin_ms,
+            code: Kind::OutageSummary.code(),
+            text: outage.to_string(),
+            repeats: None,
+            outage: Some(Box::new(outage)),
+            ..self.first.clone()
+        }
+    }
+
+    fn cause(&self, events: &[Event]) -> String {
+        if self.first.loss == Some(Loss::Node) {
+            return self.quote(self.first);
+        }
+        let begin_ms = self.first.first_ms();
+        let end_ms = self.end.map_or(u64::MAX, |end| end.time_ms);
+        let during = || between(events, self.first, begin_ms.saturating_sub(SKEW_MS), end_ms);
+        let [changed, started, unhealthy, ended] =
+            [Kind::ServiceChanged, Kind::TaskStarted, Kind::TaskUnhealthy, Kind::TaskEnded]
+                .map(Kind::code);
+        let last_change_until = |to_ms: u64| {
+            let changes =
+                between(events, self.first, begin_ms.saturating_sub(EFFECT_DELAY_MS), to_ms);
+            changes.filter(|event| event.code == changed).last()
         };
 
-        let length = match (self.count, self.end.map(|end| end.lasted_ms)) {
-            (_, None) => "without a recorded end".to_owned(),
-            (_, Some(None)) => "of unknown length".to_owned(),
-            (1, Some(Some(lasted_ms))) => format!("of {}", time_span(lasted_ms)),
-            (count, _) => {
-                format!("of {}, as a series of {count} gaps", time_span(end_ms - begin_ms))
-            }
-        };
-        let cost =
-            self.clients.map_or_else(|| "none counted".to_owned(), |clients| clients.to_string());
         let problem = CAUSES.iter().find_map(|code| {
             let mut reports =
                 during().filter(|event| event.problem.as_deref() == Some(code.name()));
             reports.find(|event| event.code == Kind::ProblemBegan.code())
         });
-        let changed = Kind::ServiceChanged.code();
-        let changes =
-            between(begin_ms.saturating_sub(EFFECT_DELAY_MS), end_ms.min(begin_ms + SKEW_MS));
-        let change = changes.filter(|event| event.code == changed).last();
+
         // Only a task's own node knows its exit code, or what its health check has found. The tasks that an update stops
         // explain nothing.
-        let [started, unhealthy, ended] =
-            [Kind::TaskStarted, Kind::TaskUnhealthy, Kind::TaskEnded].map(Kind::code);
+        let trigger = last_change_until(end_ms.min(begin_ms + SKEW_MS));
         let task = during()
             .skip_while(|event| {
-                change.is_some() && event.code != started && event.code != unhealthy
+                trigger.is_some() && event.code != started && event.code != unhealthy
             })
-            .take_while(|event| event.code != changed)
+            .filter(|event| trigger.is_none() || event.exit != Some(TaskExit::Stopped))
+            .take_while(|event| {
+                event.code != ended
+                    || event.exit.is_some()
+                    || trigger == last_change_until(event.time_ms)
+            })
             .find(|event| event.code == unhealthy || event.code == ended);
 
+        // A second update may come before the first one is done.
+        let failure =
+            task.or(problem).filter(|it| trigger.is_some() && it.time_ms > begin_ms + SKEW_MS);
+        let change = failure.map_or(trigger, |failure| last_change_until(failure.time_ms));
+
         let causes = [change, Some(problem.unwrap_or(self.first)), task];
-        let causes: Vec<String> = causes.into_iter().flatten().map(quote).collect();
-        Event {
-            time_ms: begin_ms,
-            code: Kind::OutageSummary.code(),
-            text: format!("OUTAGE {length}. Clients: {cost}. Likely cause: {}", causes.join("; ")),
-            repeats: None,
-            ..self.first.clone()
+        causes.into_iter().flatten().map(|event| self.quote(event)).collect::<Vec<_>>().join("; ")
+    }
+
+    fn quote(&self, event: &Event) -> String {
+        // These texts go on from their subject.
+        let predicates = [Kind::ServiceChanged, Kind::OutageBegan].map(Kind::code);
+        match &event.subject {
+            other if *other != self.first.subject => format!("{other}: {}", event.text),
+            _ if predicates.contains(&event.code) => format!("it {}", event.text),
+            _ => event.text.clone(),
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn event(second: u64, kind: Kind, text: &str) -> Event {
-        Event {
-            lasted_ms: (kind == Kind::OutageEnded).then_some(1),
-            clients: (kind == Kind::OutageClients)
-                .then(|| AffectedClients { failed: 7, ..AffectedClients::default() }),
-            problem: (kind == Kind::ProblemBegan).then(|| "service_tasks_fail".to_owned()),
-            seen_by: vec!["n1".into(), "n2".into()],
-            ..kind.event("service web".into(), vec!["web".into()], text.into(), second * 1000)
-        }
-    }
-
-    #[test]
-    fn a_crash_loop_is_one_outage_and_a_later_one_has_its_own_cause() {
-        let events = [
-            event(98, Kind::ServiceChanged, "was updated"),
-            event(100, Kind::OutageBegan, "has lost its task"),
-            event(105, Kind::OutageEnded, ""),
-            event(105, Kind::OutageClients, ""),
-            event(110, Kind::OutageBegan, "has lost its task"),
-            event(120, Kind::ProblemBegan, "its tasks keep exiting"),
-            event(200, Kind::OutageEnded, ""),
-            event(200, Kind::OutageClients, ""),
-            // This node is cut off, and has no clients.
-            Event { seen_by: vec!["n3".into()], ..event(220, Kind::OutageBegan, "") },
-            Event { seen_by: vec!["n3".into()], ..event(240, Kind::OutageEnded, "") },
-            event(900, Kind::OutageBegan, "has lost its task"),
-            event(901, Kind::TaskEnded, "exit code 3"),
-        ];
-        let texts: Vec<String> = of(&events, 3).into_iter().map(|summary| summary.text).collect();
-        assert_eq!(
-            texts,
-            [
-                "OUTAGE of 100 s, as a series of 2 gaps. Clients: 0 held, 14 failed. Likely cause: it was updated; its tasks keep exiting",
-                "OUTAGE without a recorded end. Clients: none counted. Likely cause: it has lost its task; exit code 3",
-            ]
-        );
-    }
-}
+mod tests;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_model::{Directory, Side, Snapshot, Workload};
 use sandboxes::NetnsError;
 use tokio::time::Instant;
@@ -53,12 +53,11 @@ pub(crate) fn of_sandbox(
     state: &Enforcement,
 ) -> Option<Finding> {
     let problem = |code, observed: &str| {
-        let task = snapshot.tasks.get(&it.sandbox.id).map(|view| snapshot.task_name(&view.task));
-        Problem::new(
-            code,
-            format!("task {}", task.as_deref().unwrap_or(it.workload.name())),
-            observed,
-        )
+        let subject = match snapshot.tasks.get(&it.sandbox.id) {
+            Some(view) => base::task_subject(snapshot, &view.task),
+            None => Subject::task(it.workload.name()),
+        };
+        Problem::new(code, subject, observed)
     };
     let filter = state.filter.as_ref().ok();
     let failure = state
@@ -126,8 +125,7 @@ pub(crate) fn of_names(
     matched: &mut BTreeSet<(String, String)>,
 ) -> Vec<Finding> {
     let (project, mut found) = (owner.project.as_deref(), Vec::new());
-    let problem =
-        |code, observed| Problem::new(code, format!("service {}", owner.name()), observed);
+    let problem = |code, observed| Problem::new(code, Subject::service(owner.name()), observed);
     for side in Side::ALL {
         for name in owner.rules.iter().flat_map(|it| it.names(side)) {
             let (named, key) = (directory.named(project, &name), side.key());

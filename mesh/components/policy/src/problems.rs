@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_model::{Directory, Side, Snapshot};
 use sandboxes::NetnsError;
 
@@ -17,9 +17,10 @@ pub fn problems(
     refusing_unknown: &BTreeSet<String>,
 ) -> Vec<Problem> {
     let open = |name: &str, why: &str| {
+        let task = snapshot.tasks.values().find(|view| snapshot.task_name(&view.task) == name);
         Problem::new(
             Code::RulesNotEnforced,
-            format!("task {name}"),
+            task.map_or_else(|| Subject::task(name), |it| base::task_subject(snapshot, &it.task)),
             format!("its rules are not enforced: {why}"),
         )
     };
@@ -40,14 +41,18 @@ pub fn problems(
             "containers that start on {} have no rules, and services with `from` refuse them, because no agent runs there",
             unattended.join(", ")
         );
-        problems.push(Problem::new(Code::RulesMissCallers, "the cluster", observed));
+        problems.push(Problem::new(
+            Code::RulesMissCallers,
+            Subject::cluster("the cluster"),
+            observed,
+        ));
     }
     if !services.is_empty() {
         problems.extend(hidden_callers(snapshot, status));
     }
     problems.extend(refusing_unknown.iter().map(|name| {
         let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
-        Problem::new(Code::RulesMissCallers, format!("service {name}"), observed)
+        Problem::new(Code::RulesMissCallers, Subject::service(name), observed)
     }));
     problems
 }
@@ -80,7 +85,7 @@ fn hidden_callers(snapshot: &Snapshot, status: &Status) -> Vec<Problem> {
             hidden.join(", ")
         );
         (!hidden.is_empty()).then(|| {
-            Problem::new(Code::RulesMissCallers, format!("service {}", service.name()), observed)
+            Problem::new(Code::RulesMissCallers, Subject::service(service.name()), observed)
                 .remedy("let them dial `tasks.NAME`, or give the service `endpoint_mode: dnsrr`")
         })
     });

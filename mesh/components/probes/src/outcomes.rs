@@ -181,12 +181,23 @@ impl Judge {
         let Some(step) = window.steps.back_mut() else { return };
         let rows = before.iter().flat_map(|before| &before.backends);
         let rows: HashMap<&TaskId, &BackendStats> = rows.map(|(task, _, it)| (task, it)).collect();
-        for (task, _, stats) in &now.backends {
+        for (task, name, stats) in &now.backends {
             // Counters that have fallen have begun again at zero.
             let before = rows.get(task).filter(|before| {
                 before.flows <= stats.flows && before.connect_failures <= stats.connect_failures
             });
             let new = stats.outcomes.since(before.map_or_else(Outcomes::default, |it| it.outcomes));
+            if new.refused > 0 || new.unanswered > 0 && now.frontend.protocol == Protocol::Tcp {
+                tracing::debug!(
+                    frontend = %now.frontend,
+                    task = name,
+                    flows = new.begun,
+                    refused = new.refused,
+                    unanswered = new.unanswered,
+                    is_avoided = stats.quarantined,
+                    "new flows to a task have failed"
+                );
+            }
             step.flows += new.begun;
             if now.frontend.protocol == Protocol::Tcp && !may_ignore(task) {
                 step.count(Fate::Unanswered, Some(task), new.unanswered);
@@ -197,9 +208,13 @@ impl Judge {
                 step.refused_port = new.refused_port;
             }
         }
+        let frontend = &now.frontend;
         for (reason, fate) in [("no_backend", Fate::WithoutTask), ("limit", Fate::Limited)] {
             let (now, before) = (refused(now, reason), before.map_or(0, |it| refused(it, reason)));
             let new = now.checked_sub(before).unwrap_or(now).cast_signed();
+            if new > 0 {
+                tracing::debug!(%frontend, reason, flows = new, "new flows were refused");
+            }
             if should_serve {
                 let new = new + std::mem::take(&mut window.taskless).iter().sum::<i64>();
                 step.flows += new;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::{Context, service_problem};
-use portolan_api::{Code, Problem};
-use portolan_model::{Availability, Protocol, ServiceId, ServiceState, ServiceView, TaskView};
+use portolan_api::{Code, Problem, Subject};
+use portolan_model::{Availability, Protocol, ServiceState, ServiceView, TaskView};
 use portolan_plane::{Frontend, FrontendAddress};
 
 use crate::{
@@ -41,12 +41,6 @@ pub struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Returns the subjects of the problems that a service's failing frontends have.
-    pub fn failing_subjects(&self, service: &ServiceId) -> Vec<String> {
-        let failing = self.status.clients.failing.iter().filter(|(_, it)| it.service == *service);
-        failing.map(|(frontend, _)| subject(frontend)).collect()
-    }
-
     /// Returns the problems of all frontends of this node.
     pub fn problems(&self) -> Vec<Problem> {
         let failing = self.status.clients.failing.iter();
@@ -165,7 +159,10 @@ impl Report<'_> {
         let observed = format!(
             "{share} % of the new {kind} to service {name} fail ({failed} of {flows} in {seconds:.0} s): {place}"
         );
-        Some(Problem::new(code, subject(frontend), observed))
+        let nodes: BTreeSet<String> =
+            tasks.iter().map(|task| self.cx.snapshot.node_name(&task.node)).collect();
+        let problem = Problem::new(code, subject(frontend).of_service(Some(name)), observed);
+        Some(problem.depending_on(nodes))
     }
 
     /// Returns one problem for the ports of a service that fail in the same way.
@@ -196,7 +193,7 @@ impl Report<'_> {
             };
             let observed =
                 format!("the test of {} fails{others}: {observed}", some(&Vec::from_iter(ports)));
-            Problem::new(code, format!("service {service}"), observed)
+            Problem::new(code, Subject::service(service), observed)
         });
         problems.collect()
     }
@@ -259,13 +256,14 @@ impl Report<'_> {
 }
 
 /// Returns the subject of a frontend's problems.
-fn subject(frontend: &Frontend) -> String {
+fn subject(frontend: &Frontend) -> Subject {
     let Frontend { address, port, protocol } = frontend;
-    match address {
+    let text = match address {
         FrontendAddress::Node => format!("port {port}/{protocol}"),
         FrontendAddress::Ip(_) => format!("port {frontend}"),
         FrontendAddress::Vip(_, ip) => format!("virtual address {ip} ({protocol})"),
-    }
+    };
+    Subject::local(text).named(format_args!("{port}/{protocol}"))
 }
 
 fn some(names: &[String]) -> String {

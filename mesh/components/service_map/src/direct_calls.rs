@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_ebpf::CallCounts;
 use portolan_model::{ServiceId, Snapshot};
 use tokio::time::Instant;
@@ -54,7 +54,7 @@ impl DirectCalls {
                 let remedy = format!(
                     "let {caller} call the virtual address of {name} (docs/deployments.md#a-canary-behind-a-proxy); this ends two minutes after the last such call"
                 );
-                let subject = format!("service {}", canary.service.name);
+                let subject = Subject::service(&canary.service.name);
                 all.push(Problem::new(Code::CanaryIncomplete, subject, observed).remedy(remedy));
             }
         }

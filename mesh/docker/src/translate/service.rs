@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use portolan_model::{
-    EndpointMode, PublishMode, PublishedPort, Service, ServiceId, ServiceNetwork,
+    EndpointMode, Explain, Mistake, PublishMode, PublishedPort, Service, ServiceId, ServiceNetwork,
 };
 use portolan_provider::{Labels, check_alias, parse_port};
 
@@ -146,10 +146,9 @@ fn ports(
             }
             Ok(read) => ours.push(read),
             Err(error) => {
-                let error = error.to_string();
-                let (message, remedy) = error.rsplit_once("; ").unwrap_or((&error, "remove it"));
+                let Mistake { message, remedy } = error.explain();
                 let effect = "so bans and restrictions may not hold at this port";
-                complain("ports", &format!("{text}: {message}, {effect}"), remedy);
+                complain("ports", &format!("{text}: {message}, {effect}"), &remedy);
             }
         }
     }
@@ -210,10 +209,8 @@ fn places(
                 Ok(alias) if alias == swarm.name || good.contains(&alias) => {}
                 Ok(alias) => good.push(alias),
                 Err(error) => {
-                    let error = error.to_string();
-                    let (message, remedy) =
-                        error.rsplit_once("; ").unwrap_or((&error, "remove it"));
-                    complain(&format!("networks.{name}.aliases"), message, remedy);
+                    let Mistake { message, remedy } = error.explain();
+                    complain(&format!("networks.{name}.aliases"), &message, &remedy);
                 }
             }
         }

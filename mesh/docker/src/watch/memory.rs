@@ -260,7 +260,8 @@ impl Memory {
         if *question == Question::Failures {
             // If the engine does not answer at all, other questions report it.
             let tasks = answer.ok().and_then(|json| read_list::<SwarmTask>(json).ok());
-            self.failures.take(&asked.services, tasks.as_ref().map(|(tasks, _)| &tasks[..]));
+            let tasks = tasks.as_ref().map(|(tasks, _)| &tasks[..]);
+            self.failures.take(&asked.services, tasks, self.nodes.as_deref().unwrap_or_default());
             return Vec::new();
         }
         if let Question::Container(id) = question {

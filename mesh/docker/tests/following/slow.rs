@@ -38,9 +38,7 @@ async fn one_container_that_is_slow_holds_no_other_up() {
     followed.until("web.2 is paused", paused).await;
     let seen =
         followed.until("it is told", |seen| matches!(seen.link, EngineLink::Troubled(_))).await;
-    let told = format!(
-        "the Docker engine has not answered /containers/{plain}/json for 10 s; if this continues, restart the engine"
-    );
+    let told = format!("the Docker engine has not answered /containers/{plain}/json for 10 s");
     assert_eq!(seen.link, EngineLink::Troubled(told));
     assert!(task(&seen, "plain").is_some(), "what is known stays");
     fake.state().delays.clear();

@@ -3,8 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use crate::{
-    AddressOptions, AddressView, Fitness, NodeId, PublishMode, PublishedPort, ServiceView,
-    Snapshot, TaskState,
+    AddressOptions, AddressView, Fitness, NodeId, PublishMode, PublishedPort, ServiceView, Snapshot,
 };
 
 /// The services with ports in host mode. These ports answer only on the nodes of their tasks.
@@ -40,7 +39,7 @@ impl<'a> HostServices<'a> {
             let ports: Vec<_> = ours.chain(&view.service.docker_ports).collect();
             // A drain counts by itself, so take the state in the task's record.
             let tasks = snapshot.tasks_of(&view.service.id);
-            let healthy = tasks.filter(|it| it.task.state == TaskState::Healthy);
+            let healthy = tasks.filter(|it| it.is_healthy_itself());
             (!ports.is_empty()).then(|| HostService {
                 name: &view.service.name,
                 nodes: healthy.map(|it| it.node).collect(),

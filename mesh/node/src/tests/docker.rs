@@ -122,6 +122,21 @@ fn managers_declare_and_each_node_runs_its_own_containers() {
 }
 
 #[test]
+fn a_server_with_a_udp_socket_does_not_wait_for_an_unused_tcp_port() {
+    let mut node = node("n1");
+    let mut syslog = service("web", 7, 601);
+    syslog.service.ports.push(PublishedPort::new(514, 514, Protocol::Udp));
+    hear(&mut node, known(&[syslog], &[DesiredTask { checked: false, ..task("t1", "web") }]));
+    attach(&mut node, "t1");
+    let mut task = local(&node, "t1").clone();
+    assert_eq!(node.awaited_ports(&task), [80]);
+
+    let sockets = vec![(Protocol::Udp, 514)];
+    task.listeners = Some(portolan_model::Listeners { ipv4_only: sockets, ..Default::default() });
+    assert!(node.awaited_ports(&task).is_empty());
+}
+
+#[test]
 fn a_task_gets_flows_once_it_listens_if_nobody_else_says_when_it_is_ready() {
     let mut node = node("n1");
     let unchecked = DesiredTask { checked: false, ..task("t1", "web") };

@@ -1,7 +1,5 @@
 //! Reads the options by which a service declares floating addresses.
 
-use std::fmt::Display;
-
 use portolan_model::{AddressMode, AddressOptions, Service, ServiceId, parse_floating, parse_link};
 
 use crate::cursor::{At, Field};
@@ -45,7 +43,7 @@ pub(crate) fn finish(options: &At<'_>, service: &mut Service) {
 }
 
 /// Parses a single value, or a list of at most `most` values.
-fn one_or_more<T, E: Display>(
+fn one_or_more<T, E: portolan_model::Explain>(
     at: &At<'_>,
     (most, example): (usize, &str),
     parse: impl Fn(&str) -> Result<T, E>,

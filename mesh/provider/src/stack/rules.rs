@@ -59,7 +59,9 @@ pub(crate) fn read(at: &At<'_>, side: Side, service: &mut Service) {
                     list.push(rule);
                 }
                 Err(error) => {
-                    item.fault(Fault::of(&format!("{} allows nothing: {error}", quoted(text))));
+                    let mut fault = Fault::of(&error);
+                    fault.message = format!("{} allows nothing: {}", quoted(text), fault.message);
+                    item.fault(fault);
                 }
             }
         }

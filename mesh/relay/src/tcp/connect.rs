@@ -90,6 +90,8 @@ pub(super) async fn to_backend(
                     return Ok(Connected { stream, address: attempt.address, reserved: winner, route });
                 }
                 Err(error) => {
+                    let task = &attempt.reserved.backend().spec.name;
+                    tracing::debug!(task, address = %attempt.address, %error, "relay cannot connect to a task");
                     failed(engine, attempt.reserved.backend(), Fault::of(&error));
                     waiting.retain(|(live, _)| !Arc::ptr_eq(live, attempt.reserved.backend()));
                     next = candidates.next();

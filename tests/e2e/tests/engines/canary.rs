@@ -41,7 +41,7 @@ fn a_canary_behind_traefik_gets_its_share_or_a_warning() -> Result<()> {
         Ok(Some(()))
     })?;
 
-    sh(manager, &example("deployments.md", "lbswarm")?)?;
+    sh(manager, &example("deployments.md", "-d --label-add traefik.swarm.lbswarm")?)?;
     let flag = example("deployments.md", "maxIdleConnsPerHost")?;
     let flag = flag.split_whitespace().find(|word| word.contains("maxIdleConnsPerHost"));
     let args = proxy.split_once("web:blue").context("no image")?.1;

@@ -2,6 +2,7 @@
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test")]
 
+mod behind_proxy;
 mod beside_engine;
 mod canary;
 mod compose;

@@ -151,3 +151,36 @@ fn follow_prints_each_event_once() -> Result<()> {
     ensure!(printed.matches("service web: is new").count() == 1, "{printed}");
     Ok(())
 }
+
+#[test]
+fn the_debug_log_says_why_a_task_gets_no_clients_and_a_dead_node_is_one_incident() -> Result<()> {
+    let options = Options::nodes(3).plane(Plane::Ebpf).args(&["--log", "debug"]);
+    let (mut cluster, [mut task]) = Cluster::with_web("debug-log", options, STACK, [2])?;
+    task.program = None;
+    cluster.wait_healthy_everywhere("web", 0)?;
+    wait_until(PATIENCE, "the log has the reason", || {
+        let log = cluster.agent(2)?.log_text()?;
+        let has = |words: &[&str]| log.lines().any(|line| words.iter().all(|it| line.contains(it)));
+        ensure!(has(&["task is out of rotation", "web.1", "refused"]), "{log}");
+        ensure!(
+            has(&["frontend was updated", "8080/tcp"]) && has(&["nftables transaction"]),
+            "{log}"
+        );
+        Ok(Some(()))
+    })?;
+
+    task.program = Some(portolan_e2e::answers::whoami_server(&task.netns, "again", 80)?);
+    cluster.wait_healthy_everywhere("web", 1)?;
+    cluster.lab.cut(cluster.node(2))?;
+    cluster.kill_agent(2)?;
+    wait_until(PATIENCE, "the node is the only entry", || {
+        let shown = cluster.try_cli(0, &["problems"])?.stdout;
+        ensure!(
+            shown.starts_with("error member_down") && shown.contains("Consequence: service web"),
+            "{shown}"
+        );
+        ensure!(shown.matches("Remedy:").count() == 1, "{shown}");
+        Ok(Some(()))
+    })?;
+    wait_told(&cluster, &["--outages"], &["LIKELY CAUSE", "web ", "ongoing"]).map(drop)
+}

@@ -77,6 +77,7 @@ fn any_node_shows_each_problem_of_the_cluster_once() -> Result<()> {
     let shown = cluster.try_cli(0, &["problems"])?.stdout;
     println!("{shown}");
     ensure!(shown.contains("error member_down, reported by n1, n2\n"));
+    ensure!(shown.ends_with("; no answer from n3\n"));
     ensure!(shown.contains("has stopped or is still starting") && !shown.contains("firewall"));
     Ok(())
 }

@@ -1,6 +1,6 @@
 // The view Events: the timeline of the last day, the newest first.
 
-import { badge, el, missingNotes, mono, note, soft, some, table } from "./widgets.js";
+import { bad, badge, duration, el, missingNotes, mono, note, serviceLink, short, soft, some, table } from "./widgets.js";
 
 const KINDS = new Map([
   ["outage_began", "down"], ["problem_began", "problem"], ["task_unhealthy", "unhealthy"], ["agent_lost", "down"],
@@ -19,7 +19,22 @@ const EVENTS = { id: "events", title: "Events of the last 24 hours", empty: "Not
   ["Seen by", r => soft(some([...r.seen_by].sort(), 3))],
 ] };
 
-const OUTAGES = { ...EVENTS, id: "outages", title: "Outages of the last 24 hours", most: 10 };
+function length({ has_ended, length_ms, gaps, is_held }) {
+  if (!has_ended) return bad("ongoing");
+  const text = length_ms === null ? "unknown" : duration(Math.ceil(length_ms / 1000));
+  return el("span", {}, text, gaps > 1 ? soft(` in ${gaps} gaps`) : "", " ", is_held ? badge("held") : "");
+}
+
+const clients = (outage, field) => outage.clients ? short(outage.clients[field]) : soft("-");
+
+const OUTAGES = { id: "outages", title: "Outages of the last 24 hours", most: 10, columns: [
+  ["Service", r => serviceLink(r.outage.service)],
+  ["Start", r => time(r.time_ms)],
+  ["Length", r => length(r.outage)],
+  ["Held", r => clients(r.outage, "held"), "num"],
+  ["Failed", r => clients(r.outage, "failed"), "num"],
+  ["Likely cause", r => r.outage.cause],
+] };
 
 export function timeline({ events, filter }) {
   if (!events) return [note("Waiting for the events of all nodes.")];

@@ -7,7 +7,7 @@ const EXPANDED = href("overview", { all: true });
 
 export function overview({ all, problems, top, filter, options }) {
   const expanded = options.has("all"), limit = expanded ? {} : { most: FIRST_ROWS, more: EXPANDED };
-  const head = [verdict(problems, all.status, expanded), tiles(all, top)];
+  const head = [verdict(problems, all, expanded), tiles(all, top)];
   if (!top) return [...head, note("Waiting for the traffic of all nodes.")];
   const failingFirst = [...top.ports].sort((a, b) => (b.failed_per_s > 0) - (a.failed_per_s > 0));
   const unknown = top.missing.length ? { empty: "Nothing has been counted, but figures are missing." } : {};
@@ -22,16 +22,22 @@ export function overview({ all, problems, top, filter, options }) {
 
 export const errorsOf = problems => problems?.problems.filter(it => it.severity === "error").length ?? 0;
 
-function verdict(problems, status, expanded) {
+function verdict(problems, { status, nodes }, expanded) {
   const box = (tone, ...children) => el("section", { id: "problems", className: "verdict " + tone }, ...children);
   if (!problems) return box("", el("h2", {}, "Waiting for the problems of all nodes"));
   const errors = errorsOf(problems), warnings = problems.problems.length - errors, silent = problems.unanswered;
+  const causes = problems.problems.filter(it => it.caused_by === undefined);
+  const effectsOf = cause => problems.problems.filter(it => problems.problems[it.caused_by] === cause);
   // Many errors of one kind must not hide the other kinds.
-  const firstOfKind = new Set(new Map(problems.problems.filter(it => it.severity === "error").reverse().map(it => [it.code, it])).values());
-  const ordered = expanded ? problems.problems : [...problems.problems].sort((a, b) => firstOfKind.has(b) - firstOfKind.has(a));
+  const firstOfKind = new Set(new Map(causes.filter(it => it.severity === "error").reverse().map(it => [it.code, it])).values());
+  const ordered = expanded ? causes : [...causes].sort((a, b) => firstOfKind.has(b) - firstOfKind.has(a));
+  const isDown = node => causes.some(it => it.code === "member_down" && it.about?.node === node);
+  // The list of nodes is newer than the problems.
+  const doubted = nodes.filter(it => ["suspect", "down"].includes(it.membership) && problems.answered.includes(it.name)).map(it => it.name);
   const items = [
-    ...ordered.map(problem),
-    ...silent.map(it => el("p", {}, it.reason)),
+    ...ordered.map(cause => problem(cause, effectsOf(cause))),
+    ...silent.filter(it => !isDown(it.node)).map(it => el("p", {}, it.reason)),
+    ...doubted.map(name => el("p", {}, `Node ${name} has just missed its pings. The list of problems may be out of date.`)),
     ...status.not_ready.map(reason => el("p", {}, `${status.node} is not ready: ${reason}`)),
   ];
   if (!items.length) return box("good", el("h2", {}, `No problems on ${plural(problems.answered.length, "node")}`));
@@ -39,16 +45,28 @@ function verdict(problems, status, expanded) {
     errors && plural(errors, "error"),
     warnings && plural(warnings, "warning"),
     silent.length && `no answer from ${some(silent.map(it => it.node), 3)}`,
+    doubted.length && `checking ${some(doubted, 3)}`,
     status.not_ready.length && `${status.node} is not ready`,
   ].filter(Boolean).join(", ");
   const shown = expanded ? items : items.slice(0, FIRST_PROBLEMS);
   return box(errors ? "bad" : "warn", el("h2", {}, title, shown.length < items.length ? soft(link("Show all", EXPANDED)) : ""), ...shown);
 }
 
-const problem = it => el("p", {},
+const headline = it => [
   el("span", { className: "badge " + (it.severity === "error" ? "bad" : "warn") }, it.code), " ",
-  el("b", {}, it.subject === "this node" ? some(it.nodes, 3) : it.subject), `: ${it.observed}`, el("br"),
-  soft(`Reported by ${some(it.nodes, 3)}. Remedy: ${it.remedy}`));
+  el("b", {}, it.subject === "this node" ? some(it.nodes, 3) : it.subject), `: ${it.observed}`,
+];
+
+// Each affected object gets one line.
+function problem(cause, effects) {
+  const object = it => `${it.about?.node} ${it.about?.service}`;
+  const listed = effects.filter((effect, at) => ![cause, ...effects.slice(0, at)].some(it => object(it) === object(effect)));
+  const codes = [...new Set(effects.filter(it => !listed.includes(it)).map(it => it.code))];
+  return el("p", {}, ...headline(cause), el("br"),
+    soft(`Reported by ${some(cause.nodes, 3)}. Remedy: ${cause.remedy}`),
+    ...listed.map(it => el("span", { className: "effect" }, ...headline(it))),
+    codes.length ? el("span", { className: "effect soft" }, `Also reported as ${codes.join(", ")}`) : "");
+}
 
 function tiles({ status, nodes, services, tasks }, top) {
   const tile = (label, value, detail) => el("div", {}, el("dt", {}, label), el("dd", {}, value, el("small", {}, detail)));

@@ -11,7 +11,7 @@ export function el(tag, props, ...children) {
 export const TONES = {
   alive: "good", up: "good", healthy: "good", serving: "good", ready: "good",
   suspect: "warn", starting: "warn", draining: "warn", leaving: "warn", "not ready": "warn", "no task": "warn",
-  pause: "warn", cordoned: "warn", problem: "warn", resolved: "good", drain: "warn", down: "bad", unhealthy: "bad", "not served": "bad",
+  pause: "warn", cordoned: "warn", problem: "warn", resolved: "good", held: "good", drain: "warn", down: "bad", unhealthy: "bad", "not served": "bad",
 };
 export const badge = word => word ? el("span", { className: "badge " + (TONES[word] || "") }, word) : "";
 export const mono = text => el("span", { className: "mono" }, text);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use portolan_ebpf::{DockerOverlay, VipTasks};
-use portolan_model::{Service, ServiceId, ServiceView, SideTask, Snapshot, Standing, TaskView};
+use portolan_model::{Service, ServiceId, ServiceView, SideTask, Snapshot, TaskView};
 use portolan_overlay::IpvsTable;
 
 type ByOverlay = BTreeMap<DockerOverlay, BTreeSet<IpAddr>>;
@@ -110,7 +110,7 @@ fn confirmed<'a>(
     if table.is_empty() {
         return tasks;
     }
-    let reported = tasks.iter().filter(|(view, _)| view.standing != Standing::Unattended);
+    let reported = tasks.iter().filter(|(view, _)| view.is_reported());
     let reported: BTreeSet<Ipv4Addr> = reported.map(|(_, ip)| *ip).collect();
     let own = table.iter().filter(|service| !service.is_disjoint(&reported));
     let used: BTreeSet<Ipv4Addr> = own.flatten().copied().collect();
@@ -152,10 +152,7 @@ fn distance(snapshot: &Snapshot, service: &Service, task: &TaskView) -> (bool, b
 
 /// Chooses by [`TaskView::NAME_PREFERENCE`], and then by nearness. Returns the addresses with their weights.
 fn best(snapshot: &Snapshot, service: &Service, tasks: &[Backend]) -> BTreeMap<Ipv4Addr, u16> {
-    let rank = |view: &TaskView| {
-        let fitness = TaskView::NAME_PREFERENCE.iter().position(|fits| fits(view))?;
-        (view.task.weight > 0).then(|| (fitness, distance(snapshot, service, view)))
-    };
+    let rank = |view: &TaskView| Some((view.name_rank()?, distance(snapshot, service, view)));
     let first = tasks.iter().filter_map(|(view, _)| rank(view)).min();
     let chosen = tasks.iter().filter(|(view, _)| first.is_some() && rank(view) == first);
     chosen.map(|(view, ip)| (*ip, view.task.weight)).collect()

@@ -1,6 +1,6 @@
 //! The places at which a canary does not get its share.
 
-use portolan_api::{Code, Problem};
+use portolan_api::{Code, Problem, Subject};
 use portolan_model::Service;
 
 use super::Report;
@@ -16,12 +16,8 @@ impl Report<'_> {
             all.extend(gaps.into_iter().map(|(gap, remedy)| {
                 let observed =
                     format!("as a canary of {}, it gets no share of {gap}", primary.name);
-                Problem::new(
-                    Code::CanaryIncomplete,
-                    format!("service {}", view.service.name),
-                    observed,
-                )
-                .remedy(remedy)
+                Problem::new(Code::CanaryIncomplete, Subject::service(&view.service.name), observed)
+                    .remedy(remedy)
             }));
         }
         all

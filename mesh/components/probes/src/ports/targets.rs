@@ -198,7 +198,7 @@ impl NodeAddress {
     /// Returns the ports in host mode of a service that declares the address and has a healthy task somewhere.
     fn of_host_mode(&self, snapshot: &Snapshot, service: &str) -> Vec<Target> {
         let view = snapshot.find_service(service).filter(|view| {
-            snapshot.tasks_of(&view.service.id).any(|task| task.state == TaskState::Healthy)
+            snapshot.tasks_of(&view.service.id).any(portolan_model::TaskView::is_in_rotation)
         });
         let ports = view.into_iter().flat_map(|view| &view.ports).filter(|port| {
             (port.protocol, port.mode) == (Protocol::Tcp, PublishMode::Host)

@@ -98,6 +98,15 @@ struct ContainerSpec {
     image: String,
     healthcheck: HealthConfig,
     labels: BTreeMap<String, String>,
+    mounts: Vec<Mount>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct Mount {
+    /// Empty for an anonymous volume and for tmpfs, which no other task shares.
+    source: String,
+    read_only: bool,
 }
 
 #[derive(Deserialize, Default)]
@@ -165,6 +174,11 @@ impl From<Service> for SwarmService {
             is_rolled_back: update_status.state.starts_with("rollback_"),
             stops_only_replica: spec.mode.replicated.replicas == Some(1)
                 && spec.update_config.order != "start-first",
+            has_writable_volume: template
+                .container_spec
+                .mounts
+                .iter()
+                .any(|mount| !mount.source.is_empty() && !mount.read_only),
             runs_once: template.restart_policy.condition == "none",
             image: template.container_spec.image,
             health_config: template.container_spec.healthcheck,
@@ -253,6 +267,7 @@ pub(in crate::observed) struct Node {
     #[serde(rename = "ID")]
     id: String,
     created_at: String,
+    updated_at: String,
     spec: NodeSpec,
     description: Description,
     status: NodeStatus,
@@ -300,6 +315,7 @@ impl From<Node> for SwarmNode {
             zone: node.spec.labels.and_then(|labels| labels.zone).filter(|zone| !zone.is_empty()),
             ready: node.status.state == "ready",
             created_ms: unix_ms(&node.created_at).unwrap_or_default(),
+            updated_ms: unix_ms(&node.updated_at).unwrap_or_default(),
         }
     }
 }

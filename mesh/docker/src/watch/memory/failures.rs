@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    observed::{Progress, SwarmService, SwarmTask},
+    observed::{Progress, SwarmNode, SwarmService, SwarmTask},
     watch::question::Question,
 };
 
@@ -101,7 +101,12 @@ impl Failures {
     }
 
     /// Handles the tasks of some services. Without an answer, their last reasons stay.
-    pub(super) fn take(&mut self, services: &[String], tasks: Option<&[SwarmTask]>) {
+    pub(super) fn take(
+        &mut self,
+        services: &[String],
+        tasks: Option<&[SwarmTask]>,
+        nodes: &[SwarmNode],
+    ) {
         for id in services {
             let Some(watched) = self.watched.get_mut(id) else { continue };
             watched.questions = watched.questions.saturating_add(1);
@@ -112,7 +117,10 @@ impl Failures {
             let newest_ms = tasks.clone().map(|task| task.created_ms).max().unwrap_or_default();
             let ended = tasks.clone().filter(|task| task.state == Progress::After);
             watched.ended.extend(ended.map(|task| (task.id.clone(), task.clone())));
-            watched.ended.retain(|_, task| newest_ms.abs_diff(task.created_ms) < LOOP_MS);
+            watched.ended.retain(|_, task| {
+                newest_ms.abs_diff(task.created_ms) < LOOP_MS
+                    && !may_have_ended_with_node(task, nodes)
+            });
             // A task that fails soon after its start also runs for a moment.
             if running.is_disjoint(&watched.running) {
                 watched.is_looping = watched.has_exited_twice(newest_ms);
@@ -147,6 +155,12 @@ impl Watched {
     }
 }
 
+/// Returns true if the task's engine has connected anew since the task was created. After a reboot, Docker reports an exit code
+/// for each task of the node, as it does after a crash.
+fn may_have_ended_with_node(task: &SwarmTask, nodes: &[SwarmNode]) -> bool {
+    nodes.iter().any(|node| node.id == task.node && node.updated_ms > task.created_ms)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -162,7 +176,7 @@ mod tests {
 
     fn task(second: u32, state: &str, error: &str) -> SwarmTask {
         read(json!({
-            "ID": second.to_string(), "ServiceID": "web", "DesiredState": "running",
+            "ID": second.to_string(), "ServiceID": "web", "NodeID": "n1", "DesiredState": "running",
             "CreatedAt": format!("2026-01-01T00:00:{second:02}Z"), 
             "Status": {"State": state, "Err": error, "ContainerStatus": {"ExitCode": u8::from(state == "failed")}},
         }))
@@ -170,7 +184,7 @@ mod tests {
     }
 
     fn answer(failures: &mut Failures, tasks: &[SwarmTask]) -> Option<String> {
-        failures.take(&failures.next(), Some(tasks));
+        failures.take(&failures.next(), Some(tasks), &[]);
         failures.of("web")
     }
 
@@ -183,7 +197,7 @@ mod tests {
         assert_eq!(stuck.unwrap(), "no suitable node");
         let again = [task(1, "failed", "non-zero exit (1)"), task(2, "running", "")];
         assert_eq!(answer(&mut failures, &again).unwrap(), "non-zero exit (1)");
-        failures.take(&failures.next(), None);
+        failures.take(&failures.next(), None, &[]);
         assert_eq!(failures.of("web").unwrap(), "non-zero exit (1)");
         assert!(!failures.is_looping("web"));
         let again = [
@@ -213,6 +227,23 @@ mod tests {
             let reason = answer(&mut failures, &[task(2, "complete", ""), task(3, "ready", "")]);
             assert_eq!(reason.as_deref(), has_port.then_some("exit code 0"));
             assert_eq!(failures.is_looping("web"), has_port);
+        }
+    }
+
+    #[test]
+    fn reboots_in_a_row_are_no_crash_loop() {
+        let tasks = [
+            task(1, "failed", "exit (255)"),
+            task(20, "failed", "exit (255)"),
+            task(40, "running", ""),
+        ];
+        for (connected_s, is_looping) in [(0, true), (39, false)] {
+            let updated = format!("2026-01-01T00:00:{connected_s:02}Z");
+            let node = read(json!({"ID": "n1", "UpdatedAt": updated})).unwrap();
+            let mut failures = Failures::default();
+            failures.follow(&[service(1, 0)]);
+            failures.take(&failures.next(), Some(&tasks), &[node]);
+            assert_eq!(failures.is_looping("web"), is_looping);
         }
     }
 

@@ -1,0 +1,105 @@
+//! Finds the problems that are consequences of others, so that one incident is one entry.
+
+use std::collections::BTreeMap;
+
+use super::{Code, Problem, ReportedProblem};
+
+/// The problems of a node that has failed as a whole, the most telling one first.
+const NODE_FAILURES: [Code; 4] =
+    [Code::MemberDown, Code::SwarmNodeWithoutAgent, Code::NodeSilent, Code::AgentSilent];
+/// What other nodes also notice about a node that is down.
+const NODE_SYMPTOMS: [Code; 5] = [
+    Code::GossipUdpLost,
+    Code::GossipTcpLost,
+    Code::OverlayPacketsLost,
+    Code::OverlayLargePacketsLost,
+    Code::BansDiffer,
+];
+/// The problems that explain why a service is down, the most telling one first.
+const SERVICE_FAILURES: [Code; 6] = [
+    Code::ServiceTasksFail,
+    Code::PortClosed,
+    Code::ServiceTasksUnreported,
+    Code::ServiceOnLastResort,
+    Code::ServiceOutOfRotation,
+    Code::ServiceOnCanary,
+];
+/// What the clients of such a service notice.
+const SERVICE_SYMPTOMS: [Code; 2] = [Code::ClientsFail, Code::PortTestFails];
+
+/// The index of the best failure of each node or service, by name.
+type Failures = BTreeMap<String, usize>;
+
+/// Sorts problems by importance, puts the consequences right after their cause, and sets their `caused_by`.
+pub(super) fn group(mut all: Vec<ReportedProblem>) -> Vec<ReportedProblem> {
+    all.sort_by_cached_key(|reported| reported.problem.rank());
+    let problems: Vec<&Problem> = all.iter().map(|reported| &reported.problem).collect();
+    let roots = roots(&problems);
+
+    // An incident is as important as its worst part, which comes first in the sorted list.
+    let mut worst = BTreeMap::new();
+    for (index, root) in roots.iter().enumerate() {
+        worst.entry(*root).or_insert(index);
+    }
+    let mut all: Vec<_> = all.into_iter().zip(roots).enumerate().collect();
+    all.sort_by_key(|(index, (_, root))| (worst.get(root).copied(), index != root));
+
+    let mut last_cause = 0;
+    let mut grouped = Vec::new();
+    for (index, (reported, root)) in all {
+        if index == root {
+            last_cause = grouped.len();
+        }
+        grouped
+            .push(ReportedProblem { caused_by: (index != root).then_some(last_cause), ..reported });
+    }
+    grouped
+}
+
+/// Returns the index of each problem's root cause, which may be the problem itself.
+fn roots(problems: &[&Problem]) -> Vec<usize> {
+    let nodes = failures(problems, &NODE_FAILURES, |problem| problem.about().node);
+    let services = failures(problems, &SERVICE_FAILURES, |problem| problem.about().service);
+
+    let by_node = |problem: &Problem| {
+        let own = problem.about().node.and_then(|node| nodes.get(&node).copied());
+        let is_down = own.and_then(|at| problems.get(at)).is_some_and(|it| it.is(Code::MemberDown));
+        // Lost packets are a cause of their own while the node's agent still answers.
+        if is_among(problem, &NODE_FAILURES) || is_down && is_among(problem, &NODE_SYMPTOMS) {
+            return own;
+        }
+        let needed: Option<Vec<usize>> =
+            problem.depends_on.iter().map(|node| nodes.get(node).copied()).collect();
+        needed?.first().copied()
+    };
+    let by_service = |problem: &Problem| {
+        let is_part = is_among(problem, &SERVICE_FAILURES) || is_among(problem, &SERVICE_SYMPTOMS);
+        let cause = *services.get(&problem.about().service.filter(|_| is_part)?)?;
+        Some(problems.get(cause).and_then(|cause| by_node(cause)).unwrap_or(cause))
+    };
+
+    let root = |(index, problem): (usize, &&Problem)| {
+        by_node(problem).or_else(|| by_service(problem)).unwrap_or(index)
+    };
+    problems.iter().enumerate().map(root).collect()
+}
+
+fn failures(
+    problems: &[&Problem],
+    codes: &[Code],
+    name: impl Fn(&Problem) -> Option<String>,
+) -> Failures {
+    let mut found = Failures::new();
+    for code in codes {
+        for (index, problem) in problems.iter().enumerate().filter(|(_, it)| it.is(*code)) {
+            if let Some(name) = name(problem) {
+                found.entry(name).or_insert(index);
+            }
+        }
+    }
+    found
+}
+
+fn is_among(problem: &Problem, codes: &[Code]) -> bool {
+    codes.iter().any(|code| problem.is(*code))
+}
