@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use peers::Request;
 use portolan_api::{
-    ClusterMap, ClusterProblems, EventFilter, Events, MapRow, NodeService, Problem, TraceFrontend,
+    ClusterMap, ClusterProblems, Event, EventFilter, Events, MapRow, NodeService, Problem,
+    TraceFrontend,
 };
 use portolan_model::ServiceId;
 use portolan_model::{EndpointMode, Protocol, Service};
@@ -97,12 +98,21 @@ pub(crate) async fn facts_with_swarm(shared: &Shared) -> Facts {
 /// Collects the events of all members, and marks the outages that no client has noticed.
 pub(crate) async fn cluster_events(shared: &Shared, filter: EventFilter) -> Events {
     let mut all = shared.components.history.of_cluster(filter).await;
+    let snapshot = shared.inputs.snapshot();
+    let without_ports = |summary: &Event| {
+        let view = snapshot.find_service(&summary.outage.as_ref()?.service)?;
+        view.ports.is_empty().then_some(&view.service.id)
+    };
+    // Workers cannot tell a job from a server when its node fails.
+    if all.outages.iter().any(|summary| without_ports(summary).is_some()) {
+        let facts = facts_with_swarm(shared).await;
+        all.outages.retain(|summary| !without_ports(summary).is_some_and(|id| facts.is_job(id)));
+    }
     if history::fully_held(&all).next().is_none() {
         return all;
     }
 
     let map = shared.components.service_map.of_cluster().await;
-    let snapshot = shared.inputs.snapshot();
     history::mark_held(&mut all, |name| {
         snapshot.find_service(name).is_some_and(|view| {
             let mut ports = view.ports.iter();

@@ -500,8 +500,12 @@ impl Runner {
         );
         let refused = self.node.refused().into_iter();
         engine.extend(refused.map(|it| {
-            Problem::new(Code::NeedsManager, Subject::local(it.subject), it.reason)
-                .remedy(it.remedy)
+            Problem::new(
+                Code::NeedsManager,
+                Subject::local(it.subject).of_service(it.service.as_deref()),
+                it.reason,
+            )
+            .remedy(it.remedy)
         }));
         let tasks = self.node.state().tasks.keys();
         let containers = tasks.filter_map(|id| {

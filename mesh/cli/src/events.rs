@@ -20,7 +20,8 @@ const DAY_MS: u64 = 86_400_000;
 const FOLLOW_PAUSE: Duration = Duration::from_secs(2);
 const LATE_MS: u64 = 150_000;
 /// The codes of the events, apart from problems, on which nodes may disagree.
-const OPINIONS: [&str; 4] = ["outage_began", "outage_ended", "outage_summary", "address_moved"];
+const PER_NODE_CODES: [&str; 4] =
+    ["outage_began", "outage_ended", "outage_summary", "address_moved"];
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
@@ -158,8 +159,11 @@ fn outage_table(summaries: &[Event]) -> String {
             continue;
         };
 
-        let gaps =
-            if outage.gaps > 1 { format!(" in {} gaps", outage.gaps) } else { String::new() };
+        let gaps = if outage.gaps > 1 {
+            format!(", {} interruptions", outage.gaps)
+        } else {
+            String::new()
+        };
         let length = match outage.length_ms.map(time_span) {
             _ if !outage.has_ended => "ongoing".to_owned(),
             None => "unknown".to_owned(),
@@ -167,7 +171,12 @@ fn outage_table(summaries: &[Event]) -> String {
             Some(length) => length + &gaps,
         };
         let [held, failed] = match outage.clients {
-            Some(clients) => [clients.held, clients.failed].map(|count| count.to_string()),
+            Some(clients) => match clients.unanswered + clients.abandoned {
+                0 => [clients.held, clients.failed].map(|count| count.to_string()),
+                more => {
+                    [clients.held.to_string(), format!("{} (+{more} unanswered)", clients.failed)]
+                }
+            },
             None => ["-", "-"].map(str::to_owned),
         };
         table.row([outage.service.clone(), start, length, held, failed, outage.cause.clone()]);
@@ -194,9 +203,9 @@ fn is_same(old: &Event, new: &Event) -> bool {
 /// Formats an event. Names the nodes that have seen it, unless all have, or it says so itself.
 fn line(event: &Event, answered: &[String]) -> String {
     // A node that is cut off has its own view of problems, outages and addresses, even if these name it.
-    let is_opinion = event.problem.is_some() || OPINIONS.contains(&event.code.as_str());
+    let is_per_node = event.problem.is_some() || PER_NODE_CODES.contains(&event.code.as_str());
     let is_plain = event.seen_by.len() >= answered.len()
-        || !is_opinion && event.seen_by.iter().all(|it| event.names.contains(it));
+        || !is_per_node && event.seen_by.iter().all(|it| event.names.contains(it));
     let seen = if is_plain || event.clients.is_some() {
         String::new()
     } else {

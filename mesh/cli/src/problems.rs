@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
-use portolan_api::{ClusterProblems, Code, ReportedProblem};
+use portolan_api::{ClusterProblems, Code, Problem, ReportedProblem};
 use portolan_command::{
     failure::Failure,
     table::{Paint, count, shorten},
@@ -10,6 +10,8 @@ use portolan_command::{
 
 /// The highest number of nodes to name for one problem.
 const NAMED: usize = 8;
+/// The consequences that may have a second cause of their own, and so keep their remedy.
+const MAY_OUTLAST_CAUSE: [Code; 2] = [Code::ServiceTasksFail, Code::DockerTroubled];
 
 pub(super) fn screen(all: &ClusterProblems, paint: Paint) -> String {
     let mut text = String::new();
@@ -45,7 +47,7 @@ pub(super) fn screen(all: &ClusterProblems, paint: Paint) -> String {
     };
     let causes = all.problems.iter().filter(|reported| reported.caused_by.is_none()).count();
     if causes < all.problems.len() {
-        let _ = write!(text, ", with {}", count(causes, "cause"));
+        let _ = write!(text, ", from {}", count(causes, "incident"));
     }
     if !down.is_empty() {
         let names: Vec<&String> = down.iter().map(|member| &member.node).collect();
@@ -65,15 +67,26 @@ fn entry(text: &mut String, cause: &ReportedProblem, effects: &[&ReportedProblem
 
     let mut described = BTreeSet::from([problem.about()].map(|it| (it.node, it.service)));
     let mut codes = BTreeSet::new();
-    for effect in effects.iter().map(|effect| &effect.problem) {
+    for ReportedProblem { problem: effect, nodes, .. } in effects {
         let about = effect.about();
-        if described.insert((about.node, about.service)) {
-            let _ = writeln!(text, "  Consequence: {}: {}", effect.subject, effect.observed);
-        }
-        codes.insert(effect.code.as_str());
+        let place = if about.node.is_none() && about.service.is_none() {
+            format!(" on {}", shorten(nodes, NAMED))
+        } else if described.insert((about.node, about.service)) {
+            String::new()
+        } else {
+            codes.insert(effect.code.as_str());
+            continue;
+        };
+        let remedy = if MAY_OUTLAST_CAUSE.iter().any(|code| effect.is(*code)) {
+            format!("; {}", effect.remedy)
+        } else {
+            String::new()
+        };
+        let Problem { code, subject, observed, .. } = effect;
+        let _ = writeln!(text, "  Consequence ({code}): {subject}{place}: {observed}{remedy}");
     }
     if !codes.is_empty() {
-        let _ = writeln!(text, "  Also reported as: {}", Vec::from_iter(codes).join(", "));
+        let _ = writeln!(text, "  Related problems: {}", Vec::from_iter(codes).join(", "));
     }
     text.push('\n');
 }
@@ -90,7 +103,7 @@ fn errors(all: &ClusterProblems) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use portolan_api::{Problem, Subject};
+    use portolan_api::Subject;
 
     use super::*;
 
@@ -116,10 +129,10 @@ mod tests {
                 "error member_down, reported by n1",
                 "  member n3: it is down",
                 "  Remedy: start it",
-                "  Consequence: service db: it has no task",
-                "  Also reported as: clients_fail, node_silent, service_on_last_resort",
+                "  Consequence (service_on_last_resort): service db: it has no task",
+                "  Related problems: clients_fail, node_silent",
                 "",
-                "4 errors and 0 warnings on 1 node, with 1 cause; no answer from n3",
+                "4 errors and 0 warnings on 1 node, from 1 incident; no answer from n3",
             ]
         );
     }

@@ -138,6 +138,8 @@ pub struct SwarmService {
     pub has_writable_volume: bool,
     /// True if the Swarm replaces no task that has ended, as for a migration or a backup.
     pub runs_once: bool,
+    /// True if it runs once, or has the mode of a job.
+    pub is_job: bool,
     /// The image of its tasks.
     pub image: String,
     /// Its changes to the image's health check.

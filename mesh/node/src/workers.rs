@@ -36,6 +36,8 @@ pub(crate) enum Tenure {
 pub struct Refused {
     /// The object, such as `service web`.
     pub subject: String,
+    /// The name of the service that it concerns.
+    pub service: Option<String>,
     /// The reason.
     pub reason: String,
     /// The remedy.
@@ -97,6 +99,7 @@ impl Node {
             && is_foreign_task(roles, self.identity.id, service, is_container);
         is_barred.then(|| Refused {
             subject: format!("service {}", service.name),
+            service: Some(service.name.clone()),
             reason: Roles::reason(&format!(
                 "a task of service {} that the Swarm has not started",
                 service.name
@@ -137,6 +140,7 @@ impl Node {
         refused.extend(missing.map(|name| (format!("network {name}"), "declaring it".to_owned())));
         let refusal = |(subject, action): (String, String)| Refused {
             subject,
+            service: None,
             reason: Roles::reason(&action),
             remedy: snapshot.roles.remedy(),
         };
@@ -201,7 +205,7 @@ impl Node {
                 "{}, or forget it with `portolan rm {name}` here",
                 self.snapshot.roles.remedy()
             );
-            Refused { subject, reason: Roles::reason("declaring it"), remedy }
+            Refused { subject, service: Some(name), reason: Roles::reason("declaring it"), remedy }
         });
         self.refused_labels.iter().cloned().chain(tasks).chain(declarations).collect()
     }

@@ -93,7 +93,7 @@ async fn events(State(cluster): State<Arc<Cluster>>) -> Json<Events> {
         ..EventFilter::default()
     };
     let (mut all, of_bans) = (
-        cluster.events.get(requests::cluster_events(&cluster.shared, filter)).await,
+        cluster.events.get(Box::pin(requests::cluster_events(&cluster.shared, filter))).await,
         history::Kind::BansChanged.code(),
     );
     all.events.retain(|it| it.code != of_bans);

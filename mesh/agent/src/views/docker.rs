@@ -117,7 +117,7 @@ impl Facts {
                 Some(Problem::new(Code::DockerTroubled, "docker", reason))
             }
         };
-        let link = link.map(|problem| self.minding_quorum(problem));
+        let link = link.map(|problem| self.with_quorum_remedy(problem));
         let taken = self.is_in_swarm().then(|| ports_of_swarm(&self.cx.config));
         let unserved = self.unserved_services().into_iter().flat_map(|row| {
             let problems = row.problems.into_iter();
@@ -131,7 +131,7 @@ impl Facts {
     }
 
     /// Adapts the problem of a manager's engine. It also hangs while the Swarm has no leader, and a restart could then cost the quorum.
-    fn minding_quorum(&self, problem: Problem) -> Problem {
+    fn with_quorum_remedy(&self, problem: Problem) -> Problem {
         let swarm = self.cx.known().and_then(|known| known.observed.engine.swarm.as_ref());
         let Some(swarm) = swarm.filter(|swarm| swarm.manager && swarm.managers.len() > 1) else {
             return problem;

@@ -56,6 +56,8 @@ struct ServiceReport {
     behind_proxy: Option<BehindProxy>,
     /// True if the Swarm wants tasks, and replaces those that fail.
     should_keep_running: bool,
+    /// True if its tasks are meant to end.
+    is_job: bool,
     /// The ports in host mode, which Docker serves.
     host_ports: Vec<PublishedPort>,
 }
@@ -80,6 +82,7 @@ impl Facts {
                 has_writable_volume: Some(service.has_writable_volume),
                 behind_proxy: proxied.remove(&service.id),
                 should_keep_running: service.should_keep_running(),
+                is_job: service.is_job,
                 host_ports: Vec::new(),
             };
             services.extend(service.id.parse::<ServiceId>().ok().map(|id| (id, report)));
@@ -129,6 +132,11 @@ impl Facts {
     /// Returns false only if a service is known to have no writable volume.
     pub(super) fn may_write_to_volume(&self, id: &ServiceId) -> bool {
         self.swarm.services.get(id).and_then(|report| report.has_writable_volume) != Some(false)
+    }
+
+    /// Returns true if the Swarm is known to run a service as a job.
+    pub(crate) fn is_job(&self, id: &ServiceId) -> bool {
+        self.swarm.services.get(id).is_some_and(|report| report.is_job)
     }
 
     pub(super) fn behind_proxy(&self, id: &ServiceId) -> Option<&BehindProxy> {
@@ -372,7 +380,7 @@ pub(super) fn swarm_node_subject(node: &str) -> Subject {
     Subject { about: About::from_text_of_0_6(&text), text }
 }
 
-/// Returns a node's name and address, as far as they are known.
+/// Returns a node's name and address, as far as they are known. Other agents parse this form, so it must not change.
 fn titled(node: &SwarmNode) -> String {
     let name = node.name.replace(char::is_control, "");
     match node.address {

@@ -17,7 +17,12 @@ impl Events {
     pub fn fold_job_runs(&mut self) {
         let mut jobs = self.completed_runs();
         jobs.retain(|subject, runs| {
-            runs.count > 1 && self.outages.iter().all(|outage| outage.subject != *subject)
+            // A server whose tasks rarely exit with code 0 is no job.
+            let own = self.events.iter().filter(|event| event.subject == *subject);
+            let starts: u64 = own.filter(|it| it.code == "task_started").map(Event::count).sum();
+            runs.count > 1
+                && 2 * runs.count > starts
+                && self.outages.iter().all(|outage| outage.subject != *subject)
         });
 
         // A scheduler changes the service in the same way before each run.
@@ -31,13 +36,13 @@ impl Events {
             let Some(runs) = jobs.get(&event.subject) else { return true };
             if event.exit == Some(TaskExit::Completed) && event.time_ms == runs.last_ms {
                 let span = time_span(runs.last_ms - runs.first_ms);
-                event.text =
-                    format!("completed {} runs in {span}, each with exit code 0", runs.count);
+                event.text = format!("{} runs succeeded in {span}", runs.count);
                 event.repeats = None;
                 return true;
             }
             let key = [event.subject.clone(), event.text.clone()];
-            !is_routine(event) && changes.get(&key).is_none_or(|count| *count < 2)
+            !is_routine(event)
+                && changes.get(&key).is_none_or(|count| *count < runs.count.div_ceil(2).max(2))
         });
     }
 
@@ -90,12 +95,7 @@ mod tests {
         let lines: Vec<String> = all.events.iter().map(Event::line).collect();
         assert_eq!(
             lines,
-            [
-                "web starts",
-                "ends",
-                "completed 2 runs in 2 min 0 s, each with exit code 0",
-                "has a new image"
-            ]
+            ["web starts", "ends", "2 runs succeeded in 2 min 0 s", "has a new image"]
         );
     }
 }

@@ -16,13 +16,11 @@ const NODE_SYMPTOMS: [Code; 5] = [
     Code::BansDiffer,
 ];
 /// The problems that explain why a service is down, the most telling one first.
-const SERVICE_FAILURES: [Code; 6] = [
+const SERVICE_FAILURES: [Code; 4] = [
     Code::ServiceTasksFail,
     Code::PortClosed,
-    Code::ServiceTasksUnreported,
     Code::ServiceOnLastResort,
     Code::ServiceOutOfRotation,
-    Code::ServiceOnCanary,
 ];
 /// What the clients of such a service notice.
 const SERVICE_SYMPTOMS: [Code; 2] = [Code::ClientsFail, Code::PortTestFails];
@@ -68,14 +66,23 @@ fn roots(problems: &[&Problem]) -> Vec<usize> {
         if is_among(problem, &NODE_FAILURES) || is_down && is_among(problem, &NODE_SYMPTOMS) {
             return own;
         }
-        let needed: Option<Vec<usize>> =
-            problem.depends_on.iter().map(|node| nodes.get(node).copied()).collect();
+        // The tasks of a node may still serve without its agent.
+        let has_stopped =
+            |at: &usize| problems.get(*at).is_some_and(|it| !it.is(Code::AgentSilent));
+        let needed =
+            problem.depends_on.iter().map(|node| nodes.get(node).copied().filter(has_stopped));
+        let needed: Option<Vec<usize>> = needed.collect();
         needed?.first().copied()
     };
     let by_service = |problem: &Problem| {
         let is_part = is_among(problem, &SERVICE_FAILURES) || is_among(problem, &SERVICE_SYMPTOMS);
-        let cause = *services.get(&problem.about().service.filter(|_| is_part)?)?;
-        Some(problems.get(cause).and_then(|cause| by_node(cause)).unwrap_or(cause))
+        let about = problem.about();
+        let index = *services.get(&about.service.filter(|_| is_part)?)?;
+        // One closed port explains nothing at the others.
+        let cause = problems
+            .get(index)
+            .filter(|cause| cause.about().name.is_none_or(|port| Some(port) == about.name))?;
+        Some(by_node(cause).unwrap_or(index))
     };
 
     let root = |(index, problem): (usize, &&Problem)| {

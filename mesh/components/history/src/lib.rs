@@ -175,7 +175,7 @@ impl History {
 
     /// Returns true while an outage needs [`Self::count_clients`].
     pub fn counts_clients(&self) -> bool {
-        !self.state().checkpoint.outages.is_empty()
+        self.state().checkpoint.outages.need_polling()
     }
 
     /// Counts the clients of the services that have no task.

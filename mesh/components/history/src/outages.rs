@@ -58,12 +58,12 @@ struct Outage {
     is_internal: bool,
     /// Set while the gap may only be the pause between two runs of a job. Nothing is recorded until that is ruled out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    doubt: Option<Doubt>,
+    unconfirmed: Option<UnconfirmedGap>,
 }
 
 /// The end of the last task of a service without ports.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Doubt {
+struct UnconfirmedGap {
     /// True if Swarm has stopped the task, as in an update.
     was_stopped: bool,
 }
@@ -72,8 +72,11 @@ struct Doubt {
 type Counters = BTreeMap<String, BTreeMap<Option<TaskId>, [i64; 4]>>;
 
 impl Outages {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Returns true unless all outages only wait for a task. Those of services without ports have no clients to count.
+    pub(crate) fn need_polling(&self) -> bool {
+        self.0
+            .values()
+            .any(|it| !it.is_internal || it.unconfirmed.is_some() || it.ended_ms.is_some())
     }
 
     /// Notes that the node has had no agent for a while, so it cannot tell when its outages have ended meanwhile.
@@ -89,28 +92,28 @@ impl Outages {
         facts: &dyn TaskFacts,
         now: u64,
     ) -> Vec<Event> {
-        let mut events = self.settle_doubts(after, facts, now);
+        let mut events = self.resolve_gaps(after, facts, now);
         events.extend(self.end(after, now));
         events.extend(before.into_iter().flat_map(|before| self.begin(before, after, facts, now)));
         events
     }
 
     /// Returns the beginnings of the gaps that have turned out to be outages, and forgets those that have not.
-    fn settle_doubts(&mut self, after: &Snapshot, facts: &dyn TaskFacts, now: u64) -> Vec<Event> {
+    fn resolve_gaps(&mut self, after: &Snapshot, facts: &dyn TaskFacts, now: u64) -> Vec<Event> {
         let mut events = Vec::new();
         self.0.retain(|id, outage| {
-            let Some(doubt) = outage.doubt else { return true };
+            let Some(gap) = outage.unconfirmed else { return true };
             let lasted_ms = now.saturating_sub(outage.began.time_ms);
             let has_successor = after.tasks_of(id).any(|task| task.state != TaskState::Draining);
             let is_outage = match facts.expectation(id) {
                 None | Some(Expectation::MayEnd) => return false,
                 Some(Expectation::Runs) => {
-                    doubt.was_stopped || has_successor && lasted_ms <= REPLACEMENT_MS
+                    gap.was_stopped || has_successor && lasted_ms <= REPLACEMENT_MS
                 }
                 Some(Expectation::Fails) => true,
             };
             if is_outage && lasted_ms >= MIN_GAP_MS {
-                outage.doubt = None;
+                outage.unconfirmed = None;
                 events.push(outage.began.clone());
                 return true;
             }
@@ -121,7 +124,8 @@ impl Outages {
 
     fn end(&mut self, after: &Snapshot, now: u64) -> Vec<Event> {
         let mut events = Vec::new();
-        let open = self.0.iter_mut().filter(|(_, it)| it.ended_ms.is_none() && it.doubt.is_none());
+        let open =
+            self.0.iter_mut().filter(|(_, it)| it.ended_ms.is_none() && it.unconfirmed.is_none());
         for (id, outage) in open {
             let is_watched = outage.is_internal || has_ports(after, id);
             let text = match state(after, id).filter(|_| is_watched) {
@@ -167,7 +171,7 @@ impl Outages {
 
             let mut outage = Outage::new(loss(before, after, view, now));
             outage.is_internal = view.ports.is_empty();
-            let is_ill = after.tasks_behind(view).any(|task| {
+            let is_unhealthy_or_unreachable = after.tasks_behind(view).any(|task| {
                 task.state == TaskState::Unhealthy || task.standing != Standing::Normal
             });
             match facts.expectation(id) {
@@ -175,11 +179,11 @@ impl Outages {
                 Some(Expectation::MayEnd) => continue,
                 // A canary's tasks are judged with its primary.
                 _ if view.links.primary.is_some() => continue,
-                _ if is_ill => {}
+                _ if is_unhealthy_or_unreachable => {}
                 None => continue,
                 Some(_) => {
                     outage.began.loss = Some(Loss::Wanted);
-                    outage.doubt = Some(Doubt {
+                    outage.unconfirmed = Some(UnconfirmedGap {
                         was_stopped: after
                             .tasks_behind(view)
                             .any(|task| task.state == TaskState::Draining),
@@ -191,7 +195,7 @@ impl Outages {
                 events.extend(earlier.toll());
                 outage.counters = earlier.counters;
             }
-            events.extend(outage.doubt.is_none().then(|| outage.began.clone()));
+            events.extend(outage.unconfirmed.is_none().then(|| outage.began.clone()));
             self.0.insert(id.clone(), outage);
         }
         events
@@ -311,7 +315,7 @@ impl Outage {
             is_adopted: false,
             is_unpublished: false,
             is_internal: false,
-            doubt: None,
+            unconfirmed: None,
         }
     }
 
@@ -371,7 +375,8 @@ fn loss(before: &Snapshot, after: &Snapshot, view: &ServiceView, now: u64) -> Ev
     let ports = if ports.is_empty() { ports } else { format!(" for {ports}") };
     let text = format!("has lost its last healthy task{ports}, on {}{detail}", nodes.join(", "));
     let mut event = Kind::OutageBegan.of_service(view, text, now);
-    let has_lost_node = after.tasks_behind(view).any(|task| task.standing != Standing::Normal);
+    let mut last = after.tasks_behind(view).filter(|task| ids.contains(&task.node));
+    let has_lost_node = last.any(|task| task.standing != Standing::Normal);
     event.loss = Some(if has_lost_node { Loss::Node } else { Loss::Task });
     event.names.extend(ids.iter().take(MAX_NODES).map(|id| before.node_name(id)));
     event

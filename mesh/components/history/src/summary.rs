@@ -88,9 +88,15 @@ fn was_fully_held(summary: &Event, all: &Events) -> bool {
 
 /// Returns true if a service without ports has no task because that exited with code 0. It is then a job with a restart delay.
 fn is_end_of_run(events: &[Event], began: &Event) -> bool {
-    let mut near =
-        between(events, began, began.time_ms.saturating_sub(SKEW_MS), began.time_ms + SKEW_MS);
-    began.loss == Some(Loss::Wanted) && near.any(|event| event.exit == Some(TaskExit::Completed))
+    if began.loss != Some(Loss::Wanted) {
+        return false;
+    }
+    // Either event may stand for many, and two such series need not end with the same run.
+    let later = between(events, began, began.first_ms().saturating_sub(SKEW_MS), u64::MAX);
+    let exits = later.filter(|event| event.first_ms() <= began.time_ms + SKEW_MS);
+    let mut exits = exits.filter_map(|event| event.exit).peekable();
+
+    exits.peek().is_some() && exits.all(|exit| exit == TaskExit::Completed)
 }
 
 /// Adds the beginning of an outage to the series of its service.

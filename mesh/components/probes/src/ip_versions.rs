@@ -24,6 +24,10 @@ const INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::fr
 const MIN_WATCHED_INTERVAL: Duration = Duration::from_secs(2);
 const PER_TASK_INTERVAL: Duration = Duration::from_millis(200);
 
+/// The time for which a UDP socket does not make a task ready, if it also publishes TCP ports with other numbers. Their clients are
+/// held meanwhile, and a server that needs longer is not kept from its UDP clients.
+const OTHER_PORTS_GRACE: Duration = Duration::from_secs(10);
+
 type Ports = BTreeSet<(Protocol, u16)>;
 
 struct Reading {
@@ -32,6 +36,7 @@ struct Reading {
     found: Listeners,
     pause: Duration,
     due: Instant,
+    first: Instant,
 }
 
 pub(crate) async fn follow(
@@ -64,12 +69,18 @@ pub(crate) async fn follow(
                 found: Listeners::default(),
                 pause: INTERVAL.0,
                 due: now,
+                first: now,
             });
             // Readings that are nearly due happen together, so that an idle agent wakes up less often.
             if reading.due <= now + reading.pause / 4 {
                 reading.found = block_in_place(|| read(netns, &reading.ports, &mut has_warned));
                 // A UDP socket makes a task ready, so a server first gets some seconds to open its TCP port too.
-                if reading.task.awaits_port && reading.pause < MIN_WATCHED_INTERVAL {
+                let lacks_udp =
+                    |port: &(Protocol, u16)| !reading.ports.contains(&(Protocol::Udp, port.1));
+                let is_early = reading.pause < MIN_WATCHED_INTERVAL
+                    || now < reading.first + OTHER_PORTS_GRACE
+                        && reading.ports.iter().any(lacks_udp);
+                if reading.task.awaits_port && is_early {
                     reading.found.ipv6.retain(|it| it.0 == Protocol::Tcp);
                     reading.found.ipv4_only.retain(|it| it.0 == Protocol::Tcp);
                 }

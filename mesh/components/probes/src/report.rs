@@ -235,13 +235,17 @@ impl Report<'_> {
         }
         let problems = groups.into_iter().map(|((code, tasks), (ports, targets))| {
             let targets: Vec<String> = targets.iter().map(u16::to_string).collect();
+            let mut subject = Subject::service(&view.service.name);
+            if snapshot.service_state(view) != ServiceState::PortClosed {
+                subject.about.name = ports.first().cloned();
+            }
             let (ports, targets) = (some(&ports), some(&targets));
             let observed = match code {
                 Code::TaskNotListening => format!("nothing listens at port {targets} in {tasks}, so other tasks get the clients of {ports}"),
                 Code::PortClosed => format!("all clients of {ports} are refused: nothing listens at port {targets} in {tasks} any more"),
                 _ => format!("{ports} is published, but nothing has listened at port {targets} in {tasks} yet"),
             };
-            service_problem(code, view, observed)
+            Problem::new(code, subject, observed)
         });
         problems.collect()
     }

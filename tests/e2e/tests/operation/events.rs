@@ -176,7 +176,7 @@ fn the_debug_log_says_why_a_task_gets_no_clients_and_a_dead_node_is_one_incident
     wait_until(PATIENCE, "the node is the only entry", || {
         let shown = cluster.try_cli(0, &["problems"])?.stdout;
         ensure!(
-            shown.starts_with("error member_down") && shown.contains("Consequence: service web"),
+            shown.starts_with("error member_down") && shown.contains("): service web"),
             "{shown}"
         );
         ensure!(shown.matches("Remedy:").count() == 1, "{shown}");

@@ -22,17 +22,20 @@ const EVENTS = { id: "events", title: "Events of the last 24 hours", empty: "Not
 function length({ has_ended, length_ms, gaps, is_held }) {
   if (!has_ended) return bad("ongoing");
   const text = length_ms === null ? "unknown" : duration(Math.ceil(length_ms / 1000));
-  return el("span", {}, text, gaps > 1 ? soft(` in ${gaps} gaps`) : "", " ", is_held ? badge("held") : "");
+  return el("span", {}, text, gaps > 1 ? soft(`, ${gaps} interruptions`) : "", " ", is_held ? badge("held") : "");
 }
 
 const clients = (outage, field) => outage.clients ? short(outage.clients[field]) : soft("-");
+
+// Clients that got no answer, or left while they were held, may have succeeded at another attempt.
+const doubtful = it => soft(it && it.unanswered + it.abandoned ? ` (+${short(it.unanswered + it.abandoned)} unanswered)` : "");
 
 const OUTAGES = { id: "outages", title: "Outages of the last 24 hours", most: 10, columns: [
   ["Service", r => serviceLink(r.outage.service)],
   ["Start", r => time(r.time_ms)],
   ["Length", r => length(r.outage)],
   ["Held", r => clients(r.outage, "held"), "num"],
-  ["Failed", r => clients(r.outage, "failed"), "num"],
+  ["Failed", r => el("span", {}, clients(r.outage, "failed"), doubtful(r.outage.clients)), "num"],
   ["Likely cause", r => r.outage.cause],
 ] };
 

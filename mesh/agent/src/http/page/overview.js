@@ -3,6 +3,8 @@
 import { bad, badge, bytes, el, href, link, missingNotes, mono, note, plural, serviceLink, short, soft, some, table } from "./widgets.js";
 
 const FIRST_PROBLEMS = 3, FIRST_ROWS = 10;
+// The consequences that may have a second cause of their own, and so keep their remedy.
+const MAY_OUTLAST_CAUSE = ["service_tasks_fail", "docker_troubled"];
 const EXPANDED = href("overview", { all: true });
 
 export function overview({ all, problems, top, filter, options }) {
@@ -59,13 +61,14 @@ const headline = it => [
 
 // Each affected object gets one line.
 function problem(cause, effects) {
-  const object = it => `${it.about?.node} ${it.about?.service}`;
+  const object = it => it.about?.node || it.about?.service ? `${it.about.node} ${it.about.service}` : it;
   const listed = effects.filter((effect, at) => ![cause, ...effects.slice(0, at)].some(it => object(it) === object(effect)));
   const codes = [...new Set(effects.filter(it => !listed.includes(it)).map(it => it.code))];
   return el("p", {}, ...headline(cause), el("br"),
     soft(`Reported by ${some(cause.nodes, 3)}. Remedy: ${cause.remedy}`),
-    ...listed.map(it => el("span", { className: "effect" }, ...headline(it))),
-    codes.length ? el("span", { className: "effect soft" }, `Also reported as ${codes.join(", ")}`) : "");
+    ...listed.map(it => el("span", { className: "effect" }, ...headline(it),
+      soft(MAY_OUTLAST_CAUSE.includes(it.code) && ` Reported by ${some(it.nodes, 3)}. Remedy: ${it.remedy}`))),
+    codes.length ? el("span", { className: "effect soft" }, `Related problems: ${codes.join(", ")}`) : "");
 }
 
 function tiles({ status, nodes, services, tasks }, top) {

@@ -23,7 +23,7 @@ fn an_outage_ends_also_after_a_restart() {
         "has a healthy task again after 6 s"
     );
     assert_eq!(outages.count(&PlanesStats::default(), 9000), []);
-    assert!(outages.is_empty());
+    assert!(outages.0.is_empty());
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn codes_without_ports(steps: &[(u64, Option<TaskState>, Option<Expectation>)]) 
         before = after;
     }
     outages.count(&PlanesStats::default(), u64::MAX);
-    assert!(outages.is_empty(), "{outages:?}");
+    assert!(outages.0.is_empty(), "{outages:?}");
     codes
 }
 

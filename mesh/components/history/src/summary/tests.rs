@@ -88,7 +88,11 @@ fn one_manager_is_enough_for_a_service_without_ports_unless_its_task_has_complet
         ..event(100, Kind::OutageBegan, "is down")
     };
     assert_eq!(causes(&[began.clone(), exit(100, TaskExit::Failed)]), ["it is down; it exits"]);
-    assert_eq!(of(&[began, exit(100, TaskExit::Completed)], 3), []);
+    assert_eq!(of(&[began.clone(), exit(100, TaskExit::Completed)], 3), []);
+
+    let repeats = Some(portolan_api::Repeats { count: 5, first_ms: 10_000 });
+    let runs = [Event { repeats, ..began }, Event { repeats, ..exit(120, TaskExit::Completed) }];
+    assert_eq!(of(&runs, 3), []);
 }
 
 #[test]

@@ -179,6 +179,8 @@ impl From<Service> for SwarmService {
                 .mounts
                 .iter()
                 .any(|mount| !mount.source.is_empty() && !mount.read_only),
+            is_job: template.restart_policy.condition == "none"
+                || spec.mode.replicated.replicas.is_none() && spec.mode.global.is_none(),
             runs_once: template.restart_policy.condition == "none",
             image: template.container_spec.image,
             health_config: template.container_spec.healthcheck,
