@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
-use portolan_api::{ClusterProblems, Code, Problem, ReportedProblem};
+use portolan_api::{ClusterProblems, Code, Problem, ReportedProblem, Unanswered};
 use portolan_command::{
     failure::Failure,
     table::{Paint, count, shorten},
@@ -19,15 +19,15 @@ pub(super) fn screen(all: &ClusterProblems, paint: Paint) -> String {
         if reported.caused_by.is_none() {
             let effects = all.problems.iter().filter(|other| other.caused_by == Some(index));
             entry(&mut text, reported, &effects.collect::<Vec<_>>(), paint);
+            for member in all.unanswered.iter().filter(|member| is_cause(reported, member)) {
+                let _ = writeln!(text, "  No answer just now: {}", member.reason);
+            }
+            text.push('\n');
         }
     }
 
-    let is_down = |node: &String| {
-        let mut problems = all.problems.iter().map(|reported| &reported.problem);
-        problems.any(|it| it.is(Code::MemberDown) && it.about().node.as_ref() == Some(node))
-    };
-    let (down, unexplained): (Vec<_>, Vec<_>) =
-        all.unanswered.iter().partition(|member| is_down(&member.node));
+    let is_down = |member: &&Unanswered| all.problems.iter().any(|it| is_cause(it, member));
+    let (down, unexplained): (Vec<_>, Vec<_>) = all.unanswered.iter().partition(is_down);
     if !unexplained.is_empty() {
         let title = format!("No answer from {}", count(unexplained.len(), "member"));
         let _ = writeln!(text, "{}", paint.bad(&title));
@@ -88,7 +88,12 @@ fn entry(text: &mut String, cause: &ReportedProblem, effects: &[&ReportedProblem
     if !codes.is_empty() {
         let _ = writeln!(text, "  Related problems: {}", Vec::from_iter(codes).join(", "));
     }
-    text.push('\n');
+}
+
+/// Returns true if a problem says why a member has not answered.
+fn is_cause(reported: &ReportedProblem, member: &Unanswered) -> bool {
+    let problem = &reported.problem;
+    problem.is(Code::MemberDown) && problem.about().node.as_ref() == Some(&member.node)
 }
 
 /// Fails if a node reports an error.
@@ -131,6 +136,7 @@ mod tests {
                 "  Remedy: start it",
                 "  Consequence (service_on_last_resort): service db: it has no task",
                 "  Related problems: clients_fail, node_silent",
+                "  No answer just now: timeout",
                 "",
                 "4 errors and 0 warnings on 1 node, from 1 incident; no answer from n3",
             ]

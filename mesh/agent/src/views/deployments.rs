@@ -76,10 +76,11 @@ impl Facts {
     /// Says what a service behind a proxy lacks for updates without failed requests.
     pub(super) fn proxy_advice(&self, id: &ServiceId) -> Option<String> {
         let snapshot = &self.cx.snapshot;
-        let container = snapshot
+        let containers = snapshot
             .tasks_of(id)
-            .find_map(|task| snapshot.containers.get(&(task.task.id.clone(), task.node)));
-        let has_health_check = container.map(|container| container.first_check.is_some());
+            .filter_map(|task| snapshot.containers.get(&(task.task.id.clone(), task.node)));
+        // While a health check is being added, only the new tasks have it.
+        let has_health_check = containers.map(|container| container.first_check.is_some()).max();
         self.behind_proxy(id)?.advice(&snapshot.services.get(id)?.service.name, has_health_check)
     }
 

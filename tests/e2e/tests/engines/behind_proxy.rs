@@ -40,7 +40,8 @@ fn an_operator_follows_the_advice_and_finds_the_cause_of_an_outage() -> Result<(
     }
     let seen = sh(manager, "docker logs $(docker ps -qf name=proxy) 2>&1 | tail -n 1")?;
     ensure!(seen.starts_with(&cluster.client.ipv4().to_string()), "Traefik has logged {seen}");
-    ensure!(!sh(manager, "$PORTOLAN explain web")?.contains("behind a proxy"));
+    let explained = sh(manager, "$PORTOLAN explain web")?;
+    ensure!(!explained.contains("behind a proxy"), "{explained}");
 
     let url = format!("{}/page", cluster.node(2).at(80));
     let load = Load::start(&cluster.client, &url, LoadOptions::per_second(20))?;
