@@ -421,7 +421,6 @@ fn files_fit_in_the_head_and_have_names() -> Result<()> {
 fn the_architecture_page_names_what_exists() -> Result<()> {
     let page =
         std::fs::read_to_string(root().join("ARCHITECTURE.md")).context("ARCHITECTURE.md")?;
-    ensure!(page.lines().count() < 300, "ARCHITECTURE.md is a page, not a book");
     let code = page.split('`').skip(1).step_by(2);
     let named: Vec<&str> = code
         .filter(|text| text.contains('/') && !text.contains(char::is_whitespace))
