@@ -54,7 +54,7 @@ fn best_nodes(state: &State) -> Vec<usize> {
 }
 
 /// Returns true if the step may give a possible holder one of the reasons in `docs/addresses.md#when-it-moves` or
-/// `docs/limits.md#floating-addresses`.
+/// `docs/edge-cases.md#floating-addresses`.
 fn may_lose(change: Transition, holder: usize) -> bool {
     let node = &change.after.nodes[holder];
     let is_disturbed = match *change.step {

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The time for which an error may outlast its cause. The agent judges its clients by half a minute
-/// (`docs/limits.md#when-a-service-is-down`).
+/// (`docs/edge-cases.md#when-a-service-is-down`).
 const LINGERING: Duration = Duration::from_secs(90);
 
 /// The causes of errors, each with the time at which it was last there.
@@ -55,7 +55,7 @@ impl Causes {
     fn all_have_causes(&self, scene: Scene, errors: &[&Value]) -> Result<()> {
         for error in errors {
             let code = error["code"].as_str().unwrap_or_default();
-            // A container of `docker run` stops with its node's Docker (docs/limits.md#when-a-service-is-down).
+            // A container of `docker run` stops with its node's Docker (docs/edge-cases.md#when-a-service-is-down).
             let is_stopped_container = code == "service_out_of_rotation"
                 && error["subject"] == "service plain"
                 && (0..NODES)

@@ -318,7 +318,7 @@ impl State {
         })
     }
 
-    /// Notes for each service without a task whether its clients wait (docs/limits.md#what-a-hold-does-not-cover).
+    /// Notes for each service without a task whether its clients wait (docs/edge-cases.md#what-a-hold-does-not-cover).
     fn follow_holds(&mut self, before: &Self, step: &Step) {
         for name in Name::ALL {
             let Some(earlier) = self.services.get(&name).map(|service| service.holding) else {

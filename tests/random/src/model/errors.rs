@@ -89,7 +89,7 @@ impl Cause {
 impl State {
     /// Returns true if a service should have a task at its ports, and has none that takes clients.
     pub(crate) fn is_dead(&self, name: Name) -> bool {
-        // Outside a Swarm nothing says how many tasks a service should have (docs/limits.md#when-a-service-is-down).
+        // Outside a Swarm nothing says how many tasks a service should have (docs/edge-cases.md#when-a-service-is-down).
         let is_wanted = if self.is_swarm() {
             self.services
                 .iter()
@@ -97,7 +97,7 @@ impl State {
         } else {
             self.tasks_behind(name).any(|id| self.has_agent(id.node()))
         };
-        // The agent cannot see the UDP sockets of an external task (docs/limits.md#when-a-service-is-down).
+        // The agent cannot see the UDP sockets of an external task (docs/edge-cases.md#when-a-service-is-down).
         let may_serve_udp = !self.has(name, Setting::TcpOnly)
             && self.tasks_behind(name).any(|id| self.is_active(id) && self.tasks[&id].is_external);
         self.has_ports(name) && is_wanted && !may_serve_udp && !self.has_serving_task(name)

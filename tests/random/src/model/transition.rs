@@ -124,7 +124,7 @@ impl Transition<'_> {
         let is_harmed = match *self.step {
             Step::BriefBan(group) => route.group() == Some(group),
             // The agent skips a task only once that has refused twice, and a process on a node gets no retry. Nor does a retry
-            // go to the side of a canary whose share is 0 (docs/limits.md#tasks-that-do-not-listen).
+            // go to the side of a canary whose share is 0 (docs/edge-cases.md#tasks-that-do-not-listen).
             Step::StartTask(id, task)
                 if task.is_mute
                     && (matches!(route.client, Client::Host(_))
@@ -141,7 +141,7 @@ impl Transition<'_> {
             Step::RollingUpdate(name) => route.service().is_some_and(|called| {
                 self.before.is_side_of(name, called) && !self.outlasts_rolling_update(route, called)
             }),
-            // A move of the address interrupts its clients (docs/limits.md#floating-addresses).
+            // A move of the address interrupts its clients (docs/edge-cases.md#floating-addresses).
             _ if matches!(route.target, Target::Port(_, Entry::Floating)) => {
                 self.may_move_address()
             }
@@ -161,7 +161,7 @@ impl Transition<'_> {
         !is_harmed && before.served.iter().all(survives)
     }
 
-    /// Returns true if the step removes the PROXY header that lets the relay serve a client ([`manual::RELAYED`]).
+    /// Returns true if the step removes the PROXY header that lets the relay serve a client ([`manual::PLANE_CHANGES`]).
     pub(crate) fn takes_required_header(&self, route: Route, after: &Outcomes) -> bool {
         let Step::Unset(name, setting) = *self.step else { return false };
         setting.key() == "proxy_protocol" && route.service() == Some(name) && after.guards_address
@@ -293,7 +293,7 @@ impl Transition<'_> {
         {
             Fate::MayEnd(manual::CANARY)
         } else if is_udp && self.takes_container_off_gate(route) {
-            Fate::MayEnd(manual::RELAYED)
+            Fate::MayEnd(manual::PLANE_CHANGES)
         } else {
             Fate::Survives
         }
@@ -332,10 +332,14 @@ impl Transition<'_> {
             && self.after.is_active(id);
         let may_move = self.may_change_plane(flow)
             || !flow.is_fast && self.after.has(name, Setting::RequireAddress);
-        is_judged.then_some(if may_move { Fate::MayEnd(manual::RELAYED) } else { Fate::Survives })
+        is_judged.then_some(if may_move {
+            Fate::MayEnd(manual::PLANE_CHANGES)
+        } else {
+            Fate::Survives
+        })
     }
 
-    /// Returns true for the UDP flows that do not stay on their plane if their port changes it ([`manual::RELAYED`]).
+    /// Returns true for the UDP flows that do not stay on their plane if their port changes it ([`manual::PLANE_CHANGES`]).
     fn may_change_plane(&self, Flow { route, is_fast, .. }: Flow) -> bool {
         let Some(node) = route.entry() else { return false };
         if route.protocol != Protocol::Udp || self.before.nodes[node].is_relay {
