@@ -161,7 +161,7 @@ codes! {
     DockerTroubled = "docker_troubled", Error, Text, "read the Docker engine's log, and restart the engine if it keeps hanging";
     DockerObjectInvalid = "docker_object_invalid", Error, Text, "`docker inspect` shows the object";
     DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the labels or ports of the service (docs/options.md)";
-    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/limits.md)";
+    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/edge-cases.md)";
     DockerVipsLeftToIpvs = "docker_vips_left_to_ipvs", Warning, Text, "remove the named cause, or set docker_vips to auto";
     SwarmPortTaken = "swarm_port_taken", Error, Text, "give the agent another port";
     SwarmNodeWithoutAgent = "swarm_node_without_agent", Error, Subject, "`portolan netcheck` on a manager tells more";
@@ -195,7 +195,7 @@ codes! {
 
     TargetPortWrong = "target_port_wrong", Warning, Subject, "publish a port at which the task listens, and let it listen on all addresses";
     HistoryNotSaved = "history_not_saved", Warning, Subject, "give the state directory room, and make it writable";
-    CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/limits.md says where a canary gets its share";
+    CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/edge-cases.md says where a canary gets its share";
     BansNotEnforced = "bans_not_enforced", Error, Text, "the agent tries again; its log tells more";
     BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";
     BansFull = "bans_full", Warning, Text, "lift some with `portolan unban`, shorten the bantime of fail2ban, or move lasting bans to a block list (docs/clients.md)";
@@ -239,9 +239,9 @@ codes! {
     DockerMtuNotLowered = "docker_mtu_not_lowered", Warning, Text, "restart the container";
     AddressFailed = "address_failed", Error, Text, "`portolan addresses` shows the holder and the candidates";
     RulesNotEnforced = "rules_not_enforced", Error, Text, "remove the cause, or the rules (docs/rules.md)";
-    RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/limits.md)";
+    RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/edge-cases.md)";
     RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
-    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; otherwise restart the container, or create its service anew (docs/limits.md)";
+    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; otherwise restart the container, or create its service anew (docs/edge-cases.md)";
     RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "write the name that `portolan map` shows; aliases and domains do not work";
     UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "check that the kernel has the module udp_diag, or restart the senders after an update";
     ServiceConflict = "service_conflict", Error, Text, "`portolan explain SERVICE` tells more";

@@ -1,4 +1,4 @@
-//! The switches, routers and kernels of `docs/limits.md#floating-addresses`.
+//! The switches, routers and kernels of `docs/edge-cases.md#floating-addresses`.
 
 use std::{
     collections::BTreeMap,
