@@ -12,7 +12,7 @@ pub(crate) struct Intended {
 
 const INTENDED: &[Intended] = &[
     Intended {
-        difference: "A task sees the client's address, and not that of Swarm's balancer",
+        difference: "A task sees the client's address instead of the address of Swarm's load balancer",
         reason: "Logs, rate limits and address rules in your servers need it",
         patterns: &["inside: inside-task: the address of a client: the client's own"],
     },
@@ -27,12 +27,12 @@ const INTENDED: &[Intended] = &[
         patterns: &["matrix: * at port of n* on the LAN (IPv6): opens 80/*"],
     },
     Intended {
-        difference: "A port of `portolan.publish` answers on every node",
+        difference: "A port published with the `portolan.publish` label answers on every node",
         reason: "That is what the label is for. To keep a port on one node, name that node's address in the label",
         patterns: &["matrix: * -> plain-web at port of n1 on *: opens 80/*"],
     },
     Intended {
-        difference: "A machine with a route to Docker's bridge cannot reach a port of `portolan.publish` at the container's address",
+        difference: "If a port is published with `portolan.publish`, another machine cannot reach it at the container's own address, even with a route to Docker's bridge",
         reason: "Clients use the published port. Docker 28 closed the same path for `-p`",
         patterns: &["matrix: neighbour of n2 -> plain-web at bridge: closes *"],
     },
@@ -45,13 +45,13 @@ const INTENDED: &[Intended] = &[
         ],
     },
     Intended {
-        difference: "A caller that `portolan.from` names gets in over Portolan's network `ingress`, even without a shared network",
+        difference: "A caller listed in `portolan.from` can connect over Portolan's `ingress` network, even if it shares no other network with the service",
         reason: "You allowed that caller by name",
         patterns: &["matrix: blog-web -> api at a foreign address*: opens *"],
     },
     Intended {
-        difference: "A node's own processes reach all ports of published tasks on other nodes, at their addresses on Portolan's `ingress`",
-        reason: "The relay and the health checks connect from there. With Docker, these processes already reach all ports of their own node's containers",
+        difference: "If a task publishes a port, host processes on other nodes can reach all its ports through its address on Portolan's `ingress` network",
+        reason: "The relay and the health checks connect from the host. With Docker, these processes already reach all ports of their own node's containers",
         patterns: &[
             "matrix: process on n* -> *-web at a foreign address*: opens *",
             "matrix: process on n* -> api at a foreign address*: opens *",
@@ -60,8 +60,8 @@ const INTENDED: &[Intended] = &[
         ],
     },
     Intended {
-        difference: "A node's own processes may reach a Swarm's port on that node through Swarm's mesh, and not through Portolan",
-        reason: "They get what Docker alone gives them. They have no outside address that a task could see",
+        difference: "When a host process connects to a Swarm service's port on its own node, the connection might go through Swarm's mesh instead of Portolan",
+        reason: "This is the same behaviour as with Docker alone. Host processes have no external address for a task to see",
         patterns: &[
             "matrix: process on n1 -> * at port of n1 on the LAN: comes from the fallback",
             "matrix: process on n2 -> * at port of n2 on the LAN: comes from the fallback",
