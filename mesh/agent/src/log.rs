@@ -18,10 +18,10 @@ use rustix::{
 };
 use tracing_subscriber::EnvFilter;
 
-/// Log directives that silence the DNS library. It logs every query at `info`, and warnings that
-/// any client can cause. The `log` key can name its crates to show them.
-const QUIET: &str =
-    "hickory_server=error,hickory_net=error,hickory_resolver=error,hickory_proto=error";
+/// Log directives that silence libraries. That for DNS logs every query at `info`, and warnings that any client can cause. The
+/// others would bury the agent's debug lines. The `log` key can name their crates to show them.
+const QUIET: &str = "hickory_server=error,hickory_net=error,hickory_resolver=error,hickory_proto=error,\
+    foca=warn,aya=warn,aya_obj=warn";
 /// The size of the queue, in bytes.
 const ROOM: usize = 1 << 20;
 /// The time for which an agent that ends waits for the reader.

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use jiff::{Timestamp, ZonedDateTime, civil, tz::TimeZone};
-use portolan_api::{Event, Events, SAME_EVENT_MS, time_span};
+use portolan_api::{Event, Events, Loss, SAME_EVENT_MS, time_span};
 use portolan_command::{
     client::Client,
     failure::Failure,
@@ -139,7 +139,7 @@ fn list(args: &EventsArgs, mut all: Events, (since, until): (u64, u64)) -> Resul
             return format!("No {kind}{what} from {} to {}\n", local(since), local(until));
         }
         if args.outages {
-            return outage_table(&all.outages);
+            return outage_table(all);
         }
         // The sort is stable, so a summary stays before the first event of its outage.
         let mut lines: Vec<&Event> = all.outages.iter().chain(&all.events).collect();
@@ -148,9 +148,9 @@ fn list(args: &EventsArgs, mut all: Events, (since, until): (u64, u64)) -> Resul
     })
 }
 
-fn outage_table(summaries: &[Event]) -> String {
+fn outage_table(all: &Events) -> String {
     let mut table = Table::new(["SERVICE", "START", "LENGTH", "HELD", "FAILED", "LIKELY CAUSE"]);
-    for summary in summaries {
+    for summary in &all.outages {
         let start = local(summary.time_ms);
         let Some(outage) = &summary.outage else {
             // An agent of 0.6 sends only the text.
@@ -179,7 +179,15 @@ fn outage_table(summaries: &[Event]) -> String {
             },
             None => ["-", "-"].map(str::to_owned),
         };
-        table.row([outage.service.clone(), start, length, held, failed, outage.cause.clone()]);
+        // The witnesses may be the ones that were cut off.
+        let is_partial =
+            summary.loss == Some(Loss::Node) && summary.seen_by.len() < all.answered.len();
+        let cause = if is_partial {
+            format!("as seen by {}: {}", shorten(&summary.seen_by, 3), outage.cause)
+        } else {
+            outage.cause.clone()
+        };
+        table.row([outage.service.clone(), start, length, held, failed, cause]);
     }
     table.render()
 }

@@ -134,6 +134,10 @@ pub struct SwarmService {
     pub is_rolled_back: bool,
     /// True if an update stops the only replica before it starts the next one.
     pub stops_only_replica: bool,
+    /// True if an update stops all tasks before it starts new ones.
+    pub stops_all_tasks: bool,
+    /// True if it has `--replicas-max-per-node`.
+    pub limits_replicas_per_node: bool,
     /// True if its tasks can write to a named volume or to a path of their node.
     pub has_writable_volume: bool,
     /// True if the Swarm replaces no task that has ended, as for a migration or a backup.

@@ -27,7 +27,8 @@ impl SwarmService {
             targets: self.ports.iter().map(|port| port.target).collect(),
             is_job: !self.should_keep_running(),
             is_dnsrr: self.dnsrr,
-            stops_only_replica: self.stops_only_replica,
+            stops_all_tasks: self.stops_all_tasks,
+            may_lack_room: self.limits_replicas_per_node || self.ports.iter().any(|port| port.host),
             has_writable_volume: self.has_writable_volume,
         }
     }

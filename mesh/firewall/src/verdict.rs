@@ -182,9 +182,7 @@ impl Firewall {
     pub fn opener(&self, protocol: Protocol, port: u16) -> String {
         match self.tool() {
             Tool::Ufw => format!("ufw allow {port}/{protocol}"),
-            Tool::Firewalld => format!(
-                "firewall-cmd --add-port={port}/{protocol} && firewall-cmd --runtime-to-permanent"
-            ),
+            Tool::Firewalld => firewall_cmd(&format!("--add-port={port}/{protocol}")),
             Tool::Iptables => format!("iptables -I INPUT -p {protocol} --dport {port} -j ACCEPT"),
         }
     }
@@ -195,9 +193,9 @@ impl Firewall {
             Tool::Ufw => format!("ufw allow proto {protocol} from {from} to any port {port}"),
             Tool::Firewalld => {
                 let family = if from.is_ipv4() { "ipv4" } else { "ipv6" };
-                format!(
-                    "firewall-cmd --add-rich-rule='rule family={family} source address={from} port port={port} protocol={protocol} accept' && firewall-cmd --runtime-to-permanent"
-                )
+                firewall_cmd(&format!(
+                    "--add-rich-rule='rule family={family} source address={from} port port={port} protocol={protocol} accept'"
+                ))
             }
             Tool::Iptables => {
                 let program = if from.is_ipv4() { "iptables" } else { "ip6tables" };
@@ -440,4 +438,9 @@ impl OverLinks {
     fn all(&self) -> Clients {
         self.some.less(&self.not_all)
     }
+}
+
+/// Returns the commands that apply an option now and after a reload. `--runtime-to-permanent` would also save temporary rules.
+fn firewall_cmd(option: &str) -> String {
+    format!("firewall-cmd {option} && firewall-cmd --permanent {option}")
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use portolan_command::table::{Table, shorten};
 use portolan_docker::{DesiredState, Observed};
 use portolan_model::{PlaneChoice, Ports, Protocol, PublishedPort, Service};
@@ -51,6 +51,15 @@ impl Preview<'_> {
             part.lines().for_each(|line| say(&printable(line)));
         }
         say("");
+        let verdict = verdict.and_then(|()| {
+            let lacking = self.without_wireguard();
+            let is_required = self.choice.mode == Some(Mode::On);
+            ensure!(
+                !is_required || lacking.is_empty(),
+                "--encryption on needs WireGuard on {lacking}"
+            );
+            Ok(())
+        });
         verdict.map_err(|error| error.context("the installation would fail"))?;
         say("This was a dry run. Nothing is in the way of the installation.");
         Ok(())
@@ -204,6 +213,11 @@ impl Preview<'_> {
         [servers.join("; "), groups.keys().map(|[_, seen]| *seen).collect::<Vec<_>>().join("; ")]
     }
 
+    fn without_wireguard(&self) -> String {
+        let lacks = |node: &&Node| self.checked(node).is_some_and(|it| it.lacks_wireguard);
+        names(self.nodes.iter().filter(lacks))
+    }
+
     fn encryption_notes(&self) -> Vec<String> {
         let is_wanted = self.spec.wants_encryption() == Some(true);
         let is_new = self.installed.is_none();
@@ -222,9 +236,7 @@ impl Preview<'_> {
         };
         let mut notes = Vec::from_iter(self.choice.decision().filter(|_| is_new));
 
-        let lacks_wireguard =
-            |node: &&Node| self.checked(node).is_some_and(|it| it.lacks_wireguard);
-        let lacking = names(self.nodes.iter().filter(lacks_wireguard));
+        let lacking = self.without_wireguard();
         if !is_new || !is_wanted || lacking.is_empty() {
             notes.push(outcome.to_owned());
         }
@@ -232,7 +244,7 @@ impl Preview<'_> {
             let effect = if is_new {
                 "traffic between the nodes would stay in clear text"
             } else {
-                "it is cut off while encryption is on"
+                "encryption cannot be turned on, and it is cut off if encryption is on already"
             };
             notes.push(format!(
                 "The kernel of {lacking} has no WireGuard, so {effect}. Check `modprobe wireguard` there."

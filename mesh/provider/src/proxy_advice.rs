@@ -22,8 +22,10 @@ pub struct Deployed {
     pub is_job: bool,
     /// True for `endpoint_mode: dnsrr`.
     pub is_dnsrr: bool,
-    /// True if an update stops the only replica before it starts the next one.
-    pub stops_only_replica: bool,
+    /// True if an update stops all tasks before it starts new ones.
+    pub stops_all_tasks: bool,
+    /// True if the old task may leave no room for the new one, because of a host-mode port or a limit of replicas per node.
+    pub may_lack_room: bool,
     /// True if two tasks at once could write to the same files.
     pub has_writable_volume: bool,
 }
@@ -34,8 +36,11 @@ pub struct Deployed {
 pub struct BehindProxy {
     /// The proxy, if only a shared network suggests that it calls the service.
     suspected_proxy: Option<String>,
-    stops_only_replica: bool,
-    has_writable_volume: bool,
+    stops_all_tasks: bool,
+    /// True if `start-first` could corrupt data, or never finish.
+    must_stop_first: bool,
+    /// True if it has both `traefik.docker.*` and `traefik.swarm.*` labels.
+    mixes_traefik_labels: bool,
     /// What it lacks so that Traefik calls its virtual address.
     lack_for_traefik: Option<String>,
 }
@@ -62,9 +67,14 @@ impl BehindProxy {
             let labels = service.labels.iter().map(|(name, text)| (name, text));
             Some(Self {
                 suspected_proxy,
-                stops_only_replica: service.stops_only_replica,
-                has_writable_volume: service.has_writable_volume,
-                lack_for_traefik: lack_for_traefik(labels, service.is_dnsrr).map(str::to_owned),
+                stops_all_tasks: service.stops_all_tasks,
+                must_stop_first: service.has_writable_volume || service.may_lack_room,
+                mixes_traefik_labels: service.has_label("traefik.docker.")
+                    && service.has_label("traefik.swarm."),
+                // Sticky sessions need the tasks' own addresses.
+                lack_for_traefik: lack_for_traefik(labels, service.is_dnsrr)
+                    .filter(|_| !service.has_label(".loadbalancer.sticky"))
+                    .map(str::to_owned),
             })
         };
         all.iter().map(judge).collect()
@@ -72,8 +82,13 @@ impl BehindProxy {
 
     /// Returns the advice for a service, unless it lacks nothing. `has_health_check` is `None` if only its image could tell.
     pub fn advice(&self, name: &str, has_health_check: Option<bool>) -> Option<String> {
+        if self.mixes_traefik_labels {
+            return Some(format!(
+                "Traefik 3 ignores service {name}, because it has both `traefik.docker.*` and `traefik.swarm.*` labels; use only one kind"
+            ));
+        }
         let lacks = [
-            (self.stops_only_replica && !self.has_writable_volume)
+            (self.stops_all_tasks && !self.must_stop_first)
                 .then_some("the update order `start-first`"),
             match has_health_check {
                 Some(true) => None,
@@ -94,8 +109,8 @@ impl BehindProxy {
             }
             None => format!("service {name} is behind a proxy, and each update loses requests"),
         };
-        let limit = if self.stops_only_replica && self.has_writable_volume {
-            ". A short gap remains, because its old task must release its volume first"
+        let limit = if self.stops_all_tasks && self.must_stop_first {
+            ". A short gap remains, because its old task has to stop before the new one starts"
         } else {
             ""
         };
@@ -108,6 +123,11 @@ impl BehindProxy {
 impl Deployed {
     fn publishes_http(&self) -> bool {
         self.targets.iter().any(|port| WEB_PORTS.contains(port))
+    }
+
+    /// Returns true if a label's name contains a text in lower case. Traefik ignores the case.
+    fn has_label(&self, part: &str) -> bool {
+        self.labels.iter().any(|(name, _)| name.to_ascii_lowercase().contains(part))
     }
 
     fn has_proxy_labels(&self) -> bool {

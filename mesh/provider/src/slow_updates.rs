@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use portolan_model::{CheckTimes, Service};
+use portolan_model::{CheckTimes, PublishMode, Service};
 
 use crate::{
     BehindProxy, Deployed, Labels, Stack,
@@ -55,7 +55,9 @@ fn deployed(node: &Node, declared: &Service) -> Deployed {
             || is("deploy.replicas", "0")
             || is("deploy.restart_policy.condition", "none"),
         is_dnsrr: is("deploy.endpoint_mode", "dnsrr"),
-        stops_only_replica: stops_only_replica(node),
+        stops_all_tasks: stops_all_tasks(node),
+        may_lack_room: find(node, "deploy.placement.max_replicas_per_node").is_some()
+            || declared.ports.iter().any(|port| port.mode == PublishMode::Host),
         has_writable_volume: has_writable_volume(node),
     }
 }
@@ -66,6 +68,18 @@ fn find<'a>(service: &'a Node, path: &str) -> Option<&'a Node> {
 
 fn is_default(service: &Node, path: &str, default: &str) -> bool {
     find(service, path).is_none_or(|value| text(value) == default)
+}
+
+/// A file does not tell how many tasks a global service has.
+fn stops_all_tasks(service: &Node) -> bool {
+    let number =
+        |path| find(service, path).map_or(Some(1), |value| text(value).parse::<u32>().ok());
+    let replicas =
+        number("deploy.replicas").filter(|_| is_default(service, "deploy.mode", "replicated"));
+    let stops_all = number("deploy.update_config.parallelism")
+        .is_some_and(|at_once| at_once == 0 || replicas.is_some_and(|all| all <= at_once));
+
+    stops_all && is_default(service, "deploy.update_config.order", "stop-first")
 }
 
 fn stops_only_replica(service: &Node) -> bool {
@@ -154,6 +168,29 @@ mod tests {
             ),
             (format!("{checked}, deploy: {{{lbswarm}, {first}}}"), ""),
             (format!("{checked}, deploy: {{{lbswarm}, replicas: 2}}"), ""),
+            (
+                format!(
+                    "{checked}, deploy: {{{lbswarm}, replicas: 2, update_config: {{parallelism: 2}}}}"
+                ),
+                "`start-first`",
+            ),
+            (
+                format!(
+                    "{checked}, deploy: {{{lbswarm}, placement: {{max_replicas_per_node: 1}}}}"
+                ),
+                "",
+            ),
+            (
+                format!(
+                    "{checked}, deploy: {{{first}, labels: [traefik.http.services.a.loadbalancer.sticky.cookie=true]}}"
+                ),
+                "",
+            ),
+            (
+                "deploy: {labels: [traefik.docker.network=a, traefik.swarm.lbswarm=true]}"
+                    .to_owned(),
+                "use only one kind",
+            ),
             (format!("{checked}, deploy: {{}}"), "if proxy forwards requests to service app"),
             ("deploy: {}, volumes: [{type: volume, source: data, target: /data}]".to_owned(), ""),
             ("deploy: {restart_policy: {condition: none}}".to_owned(), ""),

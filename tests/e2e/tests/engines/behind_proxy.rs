@@ -33,8 +33,9 @@ fn an_operator_follows_the_advice_and_finds_the_cause_of_an_outage() -> Result<(
 
     a_crash_loop_is_reported(&cluster)?;
 
-    sh(manager, &example("deployments.md", "--publish-rm")?)?;
+    // The new Traefik reads the application's labels immediately, and the old one only at its next poll.
     sh(manager, &example("deployments.md", "--update-order start-first")?)?;
+    sh(manager, &example("deployments.md", "--publish-rm")?)?;
     for node in 0..cluster.len() {
         wait_for_page(&cluster, node, "blue")?;
     }

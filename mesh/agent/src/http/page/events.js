@@ -36,7 +36,7 @@ const OUTAGES = { id: "outages", title: "Outages of the last 24 hours", most: 10
   ["Length", r => length(r.outage)],
   ["Held", r => clients(r.outage, "held"), "num"],
   ["Failed", r => el("span", {}, clients(r.outage, "failed"), doubtful(r.outage.clients)), "num"],
-  ["Likely cause", r => r.outage.cause],
+  ["Likely cause", r => el("span", {}, r.outage.cause, soft(r.loss === "node" && ` (seen by ${some([...r.seen_by].sort(), 3)})`))],
 ] };
 
 export function timeline({ events, filter }) {

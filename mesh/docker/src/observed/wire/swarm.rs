@@ -76,6 +76,9 @@ struct ServiceSpec {
 #[serde(default, rename_all = "PascalCase")]
 struct UpdateConfig {
     order: String,
+    /// The number of tasks that are replaced at once. 0 means all.
+    #[serde(deserialize_with = "amount")]
+    parallelism: Option<u32>,
 }
 
 #[derive(Deserialize, Default)]
@@ -84,6 +87,14 @@ struct TaskTemplate {
     container_spec: ContainerSpec,
     networks: Vec<Target>,
     restart_policy: RestartPolicy,
+    placement: Placement,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct Placement {
+    #[serde(deserialize_with = "amount")]
+    max_replicas: Option<u32>,
 }
 
 #[derive(Deserialize, Default)]
@@ -154,6 +165,8 @@ impl From<Service> for SwarmService {
             service;
         let on_nodes =
             status.desired_tasks.filter(|tasks| *tasks > 0 && spec.mode.global.is_some());
+        let wanted = spec.mode.replicated.replicas.or(on_nodes);
+        let at_once = spec.update_config.parallelism.unwrap_or(1);
         let template = spec.task_template;
         let targets = if template.networks.is_empty() { spec.networks } else { template.networks };
         let vip = |vip: VirtualIp| {
@@ -167,13 +180,16 @@ impl From<Service> for SwarmService {
             tasks_hash: 0,
             created_ms: unix_ms(&created_at).unwrap_or_default(),
             updated_ms: unix_ms(&updated_at).unwrap_or_default(),
-            wanted: spec.mode.replicated.replicas.or(on_nodes),
+            wanted,
             running: status.running_tasks,
             failure: None,
             is_crash_looping: false,
             is_rolled_back: update_status.state.starts_with("rollback_"),
             stops_only_replica: spec.mode.replicated.replicas == Some(1)
                 && spec.update_config.order != "start-first",
+            stops_all_tasks: (at_once == 0 || wanted.is_some_and(|all| all <= at_once))
+                && spec.update_config.order != "start-first",
+            limits_replicas_per_node: template.placement.max_replicas > Some(0),
             has_writable_volume: template
                 .container_spec
                 .mounts
