@@ -45,9 +45,9 @@ pub(super) fn screen(all: &ClusterProblems, paint: Paint) -> String {
             write!(text, "{} and {warnings} on {nodes}", count(errors, "error"))
         }
     };
-    let causes = all.problems.iter().filter(|reported| reported.caused_by.is_none()).count();
-    if causes < all.problems.len() {
-        let _ = write!(text, ", from {}", count(causes, "incident"));
+    let effects = all.problems.iter().filter(|reported| reported.caused_by.is_some()).count();
+    if effects > 0 {
+        let _ = write!(text, ", including {}", count(effects, "consequence"));
     }
     if !down.is_empty() {
         let names: Vec<&String> = down.iter().map(|member| &member.node).collect();
@@ -138,7 +138,7 @@ mod tests {
                 "  Related problems: clients_fail, node_silent",
                 "  No answer just now: timeout",
                 "",
-                "4 errors and 0 warnings on 1 node, from 1 incident; no answer from n3",
+                "4 errors and 0 warnings on 1 node, including 3 consequences; no answer from n3",
             ]
         );
     }

@@ -32,7 +32,10 @@ type Failures = BTreeMap<String, usize>;
 pub(super) fn group(mut all: Vec<ReportedProblem>) -> Vec<ReportedProblem> {
     all.sort_by_cached_key(|reported| reported.problem.rank());
     let problems: Vec<&Problem> = all.iter().map(|reported| &reported.problem).collect();
-    let roots = roots(&problems);
+    let roots: Vec<usize> = roots(&problems)
+        .into_iter()
+        .map(|root| isolation_behind(&all, root).unwrap_or(root))
+        .collect();
 
     // An incident is as important as its worst part, which comes first in the sorted list.
     let mut worst = BTreeMap::new();
@@ -52,6 +55,12 @@ pub(super) fn group(mut all: Vec<ReportedProblem>) -> Vec<ReportedProblem> {
             .push(ReportedProblem { caused_by: (index != root).then_some(last_cause), ..reported });
     }
     grouped
+}
+
+/// Returns the index of `node_isolated` if only that node reports the failure of another one.
+fn isolation_behind(all: &[ReportedProblem], index: usize) -> Option<usize> {
+    let failure = all.get(index).filter(|it| is_among(&it.problem, &NODE_FAILURES))?;
+    all.iter().position(|it| it.problem.is(Code::NodeIsolated) && it.nodes == failure.nodes)
 }
 
 /// Returns the index of each problem's root cause, which may be the problem itself.

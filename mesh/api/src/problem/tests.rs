@@ -110,3 +110,12 @@ fn the_subjects_of_an_agent_of_0_6_are_understood() {
         assert_eq!(old.about(), subject.about, "{text}");
     }
 }
+
+#[test]
+fn an_isolated_node_names_itself_first() {
+    let down = |name| Problem::new(Code::MemberDown, Subject::member(name, None), "");
+    assert_eq!(
+        grouped(vec![down("n2"), down("n3"), Problem::of_node(Code::NodeIsolated, "")]),
+        ["node_isolated of this node", "member_down <- this node", "member_down <- this node"]
+    );
+}

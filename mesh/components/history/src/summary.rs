@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use portolan_api::{AffectedClients, Code, Event, Events, Loss, Outage, TaskExit};
+use portolan_api::{AffectedClients, Code, Event, Events, Loss, Outage, SAME_EVENT_MS, TaskExit};
 
 use crate::{downtime::SERIES_PAUSE_MS, event::Kind};
 
@@ -37,15 +37,17 @@ pub(crate) fn of(events: &[Event], nodes: usize) -> Vec<Event> {
             }
             continue;
         }
-        let mut witnessed = all.iter_mut().filter(|series| {
-            !series.is_local || series.first.seen_by.iter().any(|node| event.seen_by.contains(node))
-        });
         if event.code == ended {
+            let witnessed = all.iter_mut().filter(|series| series.is_seen_by(event));
             witnessed.for_each(|series| series.end = series.end.or(Some(event)));
-        } else if event.clients.is_some()
-            && let Some(series) = witnessed.next_back()
-        {
-            series.clients = AffectedClients::sum(series.clients, event.clients);
+        } else if event.clients.is_some() {
+            // An agent that starts during an outage counts its clients too, without having seen its beginning.
+            let current = all.iter_mut().filter(|series| {
+                series.end.is_none_or(|end| event.first_ms() <= end.time_ms + SAME_EVENT_MS)
+            });
+            if let Some(series) = current.max_by_key(|series| series.is_seen_by(event)) {
+                series.clients = AffectedClients::sum(series.clients, event.clients);
+            }
         }
     }
     let harmful =
@@ -102,10 +104,11 @@ fn is_end_of_run(events: &[Event], began: &Event) -> bool {
 /// Adds the beginning of an outage to the series of its service.
 fn begin<'a>(all: &mut Vec<Series<'a>>, events: &[Event], event: &'a Event, is_local: bool) {
     // An agent that starts during an outage reports its beginning once more.
-    if all.iter().any(|series| series.end.is_none() && (is_local || !series.is_local)) {
+    let covers = |series: &Series<'_>| !series.is_local || is_local && series.is_seen_by(event);
+    if all.iter().any(|series| series.end.is_none() && covers(series)) {
         return;
     }
-    match all.iter_mut().rfind(|series| series.is_local == is_local) {
+    match all.iter_mut().rfind(|series| series.is_local == is_local && series.is_seen_by(event)) {
         Some(last) if last.goes_on_with(events, event) => {
             last.end = None;
             last.count += event.count();
@@ -135,6 +138,11 @@ fn between<'a>(
 }
 
 impl Series<'_> {
+    /// Returns true if the nodes that report an event have seen this series.
+    fn is_seen_by(&self, event: &Event) -> bool {
+        !self.is_local || self.first.seen_by.iter().any(|node| event.seen_by.contains(node))
+    }
+
     /// Returns true if the next gap belongs to this series. After a single gap, another change of the service is another cause.
     fn goes_on_with(&self, events: &[Event], next: &Event) -> bool {
         let Some(end) = self.end else { return false };

@@ -21,7 +21,7 @@ const EVENTS = { id: "events", title: "Events of the last 24 hours", empty: "Not
 
 function length({ has_ended, length_ms, gaps, is_held }) {
   if (!has_ended) return bad("ongoing");
-  const text = length_ms === null ? "unknown" : duration(Math.ceil(length_ms / 1000));
+  const text = length_ms === null ? "unknown" : duration(Math.ceil(length_ms / 1000)).replaceAll(" ", "\u00a0");
   return el("span", {}, text, gaps > 1 ? soft(`, ${gaps} interruptions`) : "", " ", is_held ? badge("held") : "");
 }
 

@@ -121,3 +121,27 @@ fn a_gap_is_held_only_if_no_client_can_have_failed() {
         assert!(other.starts_with("OUTAGE of 1 s"), "{other}");
     }
 }
+
+#[test]
+fn the_view_of_a_cut_off_node_neither_hides_a_later_outage_nor_gives_its_clients_to_an_earlier_one()
+{
+    let by =
+        |node: &str, second, kind| Event { seen_by: vec![node.into()], ..event(second, kind, "") };
+    let events = [
+        event(0, Kind::OutageBegan, ""),
+        event(40, Kind::OutageEnded, ""),
+        by("n3", 50, Kind::OutageBegan),
+        by("n3", 150, Kind::OutageEnded),
+        by("n1", 200, Kind::OutageBegan),
+        by("n2", 224, Kind::OutageClients),
+        by("n1", 225, Kind::OutageEnded),
+        by("n1", 225, Kind::OutageClients),
+    ];
+    let row = |summary: Event| {
+        (summary.time_ms / 1000, summary.outage.unwrap().clients.map(|it| it.failed))
+    };
+    assert_eq!(
+        of(&events, 3).into_iter().map(row).collect::<Vec<_>>(),
+        [(0, None), (200, Some(14))]
+    );
+}
