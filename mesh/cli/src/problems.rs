@@ -11,7 +11,8 @@ use portolan_command::{
 /// The highest number of nodes to name for one problem.
 const NAMED: usize = 8;
 /// The consequences that may have a second cause of their own, and so keep their remedy.
-const MAY_OUTLAST_CAUSE: [Code; 2] = [Code::ServiceTasksFail, Code::DockerTroubled];
+const MAY_OUTLAST_CAUSE: [Code; 3] =
+    [Code::ServiceTasksFail, Code::DockerTroubled, Code::MemberDown];
 
 pub(super) fn screen(all: &ClusterProblems, paint: Paint) -> String {
     let mut text = String::new();
@@ -90,10 +91,12 @@ fn entry(text: &mut String, cause: &ReportedProblem, effects: &[&ReportedProblem
     }
 }
 
-/// Returns true if a problem says why a member has not answered.
+/// Returns true if a problem has an entry of its own that says why a member has not answered.
 fn is_cause(reported: &ReportedProblem, member: &Unanswered) -> bool {
     let problem = &reported.problem;
-    problem.is(Code::MemberDown) && problem.about().node.as_ref() == Some(&member.node)
+    reported.caused_by.is_none()
+        && problem.is(Code::MemberDown)
+        && problem.about().node.as_ref() == Some(&member.node)
 }
 
 /// Fails if a node reports an error.

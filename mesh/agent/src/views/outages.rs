@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use base::service_problem;
 use portolan_api::{Code, Problem};
 use portolan_command::table::shorten;
-use portolan_model::{Service, ServiceState, ServiceView, TaskState, TaskView};
+use portolan_model::{Protocol, Service, ServiceState, ServiceView, TaskState, TaskView};
 
 use super::Facts;
 
@@ -140,7 +140,11 @@ impl Facts {
             };
         let limit_ms = if snapshot.awaits_first_check(view) {
             FIRST_CHECK_MS
-        } else if snapshot.sides(view).any(|side| self.is_changing(side)) {
+        } else if snapshot.sides(view).any(|side| self.is_changing(side))
+            // Its UDP clients are served while it waits for a TCP port.
+            || view.ports.iter().any(|port| port.protocol == Protocol::Udp)
+                && snapshot.tasks_behind(view).any(TaskView::may_serve_other_ports)
+        {
             UPDATE_MS
         } else {
             REPLACEMENT_MS

@@ -86,9 +86,11 @@ impl Limiter {
                     earlier.repeats.unwrap_or(Repeats { count: 1, first_ms: earlier.time_ms });
                 event.repeats = Some(Repeats { count: so_far.count + 1, ..so_far });
                 event.clients = AffectedClients::sum(earlier.clients, event.clients);
-                let names: BTreeSet<String> =
-                    event.names.into_iter().chain(earlier.names).take(MAX_NAMES).collect();
-                event.names = names.into_iter().collect();
+                // The first name stays first, because summaries take it for the service.
+                let mut seen = BTreeSet::new();
+                event.names.extend(earlier.names);
+                event.names.retain(|name| seen.insert(name.clone()));
+                event.names.truncate(MAX_NAMES);
                 if is_crowded {
                     event.text = format!("{}: {}", event.subject, event.text);
                     "several subjects".clone_into(&mut event.subject);
@@ -138,6 +140,16 @@ mod tests {
         assert_eq!(counted, times.count() as u64);
         let other = vec![Kind::TaskEnded.of_node("n2", String::new(), 7 * 86_400_000)];
         assert_eq!(limiter.pass(other.clone(), 7 * 86_400_000).last(), other.last());
+    }
+
+    #[test]
+    fn a_folded_event_keeps_its_service_as_the_first_name() {
+        let names = vec!["worker".to_owned(), "n1".to_owned()];
+        let event =
+            Kind::OutageBegan.event("service worker".into(), names.clone(), String::new(), 0);
+        let mut limiter = Limiter::default();
+        limiter.pass(vec![event; 13], 0);
+        assert_eq!(limiter.pending().next().unwrap().names, names);
     }
 
     #[test]

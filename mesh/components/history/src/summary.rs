@@ -40,14 +40,10 @@ pub(crate) fn of(events: &[Event], nodes: usize) -> Vec<Event> {
         if event.code == ended {
             let witnessed = all.iter_mut().filter(|series| series.is_seen_by(event));
             witnessed.for_each(|series| series.end = series.end.or(Some(event)));
-        } else if event.clients.is_some() {
-            // An agent that starts during an outage counts its clients too, without having seen its beginning.
-            let current = all.iter_mut().filter(|series| {
-                series.end.is_none_or(|end| event.first_ms() <= end.time_ms + SAME_EVENT_MS)
-            });
-            if let Some(series) = current.max_by_key(|series| series.is_seen_by(event)) {
-                series.clients = AffectedClients::sum(series.clients, event.clients);
-            }
+        } else if event.clients.is_some()
+            && let Some(series) = series_of_count(all, events, event)
+        {
+            series.clients = AffectedClients::sum(series.clients, event.clients);
         }
     }
     let harmful =
@@ -121,6 +117,32 @@ fn begin<'a>(all: &mut Vec<Series<'a>>, events: &[Event], event: &'a Event, is_l
             clients: None,
         }),
     }
+}
+
+/// Returns the series to which a count of clients belongs. An agent that starts during an outage counts its clients too, without
+/// having seen its beginning.
+fn series_of_count<'s, 'a>(
+    all: &'s mut [Series<'a>],
+    events: &[Event],
+    count: &Event,
+) -> Option<&'s mut Series<'a>> {
+    let is_current = |series: &Series<'_>| {
+        series.end.is_none_or(|end| count.first_ms() <= end.time_ms + SAME_EVENT_MS)
+    };
+    // A node that is cut off during an outage records its end much later than the others.
+    let ended = Kind::OutageEnded.code();
+    let mut near = between(
+        events,
+        count,
+        count.time_ms.saturating_sub(SAME_EVENT_MS),
+        count.time_ms + SAME_EVENT_MS,
+    );
+    let has_own_end = count.repeats.is_some() || near.any(|event| event.code == ended);
+
+    let candidates = all
+        .iter_mut()
+        .filter(|series| is_current(series) || has_own_end && series.is_seen_by(count));
+    candidates.max_by_key(|series| (is_current(series), series.is_seen_by(count)))
 }
 
 /// Returns the events of the service of `outage` in a period.

@@ -4,7 +4,7 @@ import { bad, badge, bytes, el, href, link, missingNotes, mono, note, plural, se
 
 const FIRST_PROBLEMS = 3, FIRST_ROWS = 10;
 // The consequences that may have a second cause of their own, and so keep their remedy.
-const MAY_OUTLAST_CAUSE = ["service_tasks_fail", "docker_troubled"];
+const MAY_OUTLAST_CAUSE = ["service_tasks_fail", "docker_troubled", "member_down"];
 const EXPANDED = href("overview", { all: true });
 
 export function overview({ all, problems, top, filter, options }) {

@@ -145,3 +145,15 @@ fn the_view_of_a_cut_off_node_neither_hides_a_later_outage_nor_gives_its_clients
         [(0, None), (200, Some(14))]
     );
 }
+
+#[test]
+fn the_clients_of_a_node_that_sees_the_end_late_still_count() {
+    let late = |kind| Event { seen_by: vec!["n3".into()], ..event(100, kind, "") };
+    let events = [
+        event(0, Kind::OutageBegan, ""),
+        event(10, Kind::OutageEnded, ""),
+        late(Kind::OutageClients),
+        late(Kind::OutageEnded),
+    ];
+    assert_eq!(of(&events, 3).remove(0).outage.unwrap().clients.unwrap().failed, 7);
+}
