@@ -128,8 +128,12 @@ impl Own {
             };
             self.containers.insert(task.id.clone(), container);
         }
-        self.exits =
-            known.observed.exits.iter().map(|it| (it.container.clone(), it.clone())).collect();
+        self.exits = known
+            .observed
+            .exits
+            .iter()
+            .map(|exit| (exit.container.clone(), exit.clone()))
+            .collect();
         if self.engine_version != known.observed.engine.version {
             self.engine_version.clone_from(&known.observed.engine.version);
             self.templates.clear();

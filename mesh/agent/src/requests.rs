@@ -7,8 +7,7 @@ use portolan_api::{
     ClusterMap, ClusterProblems, Event, EventFilter, Events, MapRow, NodeService, Problem,
     TraceFrontend,
 };
-use portolan_model::ServiceId;
-use portolan_model::{EndpointMode, Protocol, Service};
+use portolan_model::{EndpointMode, Protocol, Service, ServiceId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -108,7 +107,7 @@ pub(crate) async fn cluster_events(shared: &Shared, filter: EventFilter) -> Even
         let facts = facts_with_swarm(shared).await;
         all.outages.retain(|summary| !without_ports(summary).is_some_and(|id| facts.is_job(id)));
     }
-    if history::fully_held(&all).next().is_none() {
+    if !history::has_fully_held_outage(&all) {
         return all;
     }
 

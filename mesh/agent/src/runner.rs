@@ -499,13 +499,9 @@ impl Runner {
             }),
         );
         let refused = self.node.refused().into_iter();
-        engine.extend(refused.map(|it| {
-            Problem::new(
-                Code::NeedsManager,
-                Subject::local(it.subject).of_service(it.service.as_deref()),
-                it.reason,
-            )
-            .remedy(it.remedy)
+        engine.extend(refused.map(|refusal| {
+            let subject = Subject::local(refusal.subject).of_service(refusal.service.as_deref());
+            Problem::new(Code::NeedsManager, subject, refusal.reason).remedy(refusal.remedy)
         }));
         let tasks = self.node.state().tasks.keys();
         let containers = tasks.filter_map(|id| {

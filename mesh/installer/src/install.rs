@@ -9,6 +9,7 @@ use portolan_gossip::Key;
 use serde_json::{Value, json};
 
 use crate::{
+    advice,
     args::{InstallArgs, Mode},
     drained_nodes,
     encryption::{self, Attempt, State},
@@ -21,7 +22,7 @@ use crate::{
     port_test, ports,
     preflight::{self, Plan},
     preview::Preview,
-    repair, restrictions, rollout, selection, slow_updates,
+    repair, restrictions, rollout, selection,
     spec::{SECRET, SERVICE, Spec},
     step::Report,
     version,
@@ -94,7 +95,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
             swarm,
             given_back,
             restrictions,
-            slow_updates: slow_updates::warnings(&manager, &swarm.0, &swarm.1).await,
+            advice: advice::warnings(&manager, &swarm.0, &swarm.1).await,
         }
         .show(verdict);
     }
@@ -152,7 +153,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     }
 
     ports::show(&manager, &nodes, &reports).await?;
-    if let Some(hint) = slow_updates::host_mode_hint(&swarm.0).filter(|_| installed.is_none()) {
+    if let Some(hint) = advice::host_mode_hint(&swarm.0).filter(|_| installed.is_none()) {
         say("");
         say(&hint);
     }

@@ -3,6 +3,7 @@
 //! The commands talk only to the engine of one manager. They reach the other nodes through global jobs (`job.rs`), which
 //! run the hidden command `portolan swarm node` (`step.rs`) from the agent's image. So they work while gossip does not.
 
+mod advice;
 mod args;
 mod boot_unit;
 mod choice;
@@ -29,7 +30,6 @@ mod repair;
 mod restrictions;
 mod rollout;
 mod selection;
-mod slow_updates;
 mod spec;
 mod ssh;
 mod step;

@@ -38,8 +38,8 @@ pub(super) struct Preview<'a> {
     pub(super) given_back: Vec<String>,
     /// The restrictions that would hold.
     pub(super) restrictions: Vec<String>,
-    /// The warnings of updates that make clients wait.
-    pub(super) slow_updates: Vec<String>,
+    /// The advice on services whose updates delay or lose requests.
+    pub(super) advice: Vec<String>,
 }
 
 impl Preview<'_> {
@@ -272,8 +272,8 @@ impl Preview<'_> {
         }
         notes.extend(dns_warning(wanted));
         notes.extend(self.restrictions.iter().cloned());
-        notes.extend(self.slow_updates.iter().map(|warning| format!("Note: {warning}.")));
-        notes.extend(crate::slow_updates::host_mode_hint(&self.swarm.0));
+        notes.extend(self.advice.iter().map(|warning| format!("Note: {warning}.")));
+        notes.extend(crate::advice::host_mode_hint(&self.swarm.0));
         notes.extend(self.encryption_notes());
         notes.extend(self.args.restrict_workers.then(|| "The workers would be restricted, unless their agents declare something. Only the installation finds that out.".to_owned()));
         notes.extend(drained_nodes::warning(self.nodes, self.swarm));
@@ -348,7 +348,7 @@ mod tests {
             swarm: &(observed, wanted),
             given_back: Vec::new(),
             restrictions: Vec::new(),
-            slow_updates: Vec::new(),
+            advice: Vec::new(),
         };
         let table = preview.ports();
         let rows = table.lines().skip(1).map(|line| {

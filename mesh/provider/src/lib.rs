@@ -19,9 +19,9 @@ mod file_labels;
 mod labels;
 mod port;
 mod proxy_advice;
-mod slow_updates;
 mod stack;
 mod subnet;
+mod update_advice;
 mod yaml;
 
 pub use diagnostic::Diagnostic;
@@ -30,6 +30,6 @@ pub use file_labels::FileLabels;
 pub use labels::{LABEL_PREFIX, Labels, check_alias, is_rule_label, label_names};
 pub use port::{PortError, parse_port};
 pub use proxy_advice::{BehindProxy, Deployed, lack_for_traefik};
-pub use slow_updates::{proxy_advice, slow_update_warnings};
 pub use stack::{Stack, StackNetwork, StaticTask, TaskLocator, parse};
 pub use subnet::{SubnetError, parse_subnet};
+pub use update_advice::{proxy_advice, slow_update_warnings};

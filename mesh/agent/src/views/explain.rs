@@ -147,7 +147,8 @@ impl Facts {
             let silent: BTreeSet<_> =
                 nodes.filter(|node| self.cx.snapshot.silent.contains(node)).collect();
             let members = silent.iter().filter_map(|node| self.cx.view.members.get(node));
-            let members: BTreeSet<String> = members.map(|it| member_subject(it).text).collect();
+            let members: BTreeSet<String> =
+                members.map(|member| member_subject(member).text).collect();
             let excluded: Vec<_> = silent
                 .iter()
                 .filter_map(|node| encryption::exclusion(self.cx.snapshot.node(node)?))

@@ -19,7 +19,8 @@ impl Events {
         jobs.retain(|subject, runs| {
             // A server whose tasks rarely exit with code 0 is no job.
             let own = self.events.iter().filter(|event| event.subject == *subject);
-            let starts: u64 = own.filter(|it| it.code == "task_started").map(Event::count).sum();
+            let starts: u64 =
+                own.filter(|event| event.code == "task_started").map(Event::count).sum();
             runs.count > 1
                 && 2 * runs.count > starts
                 && self.outages.iter().all(|outage| outage.subject != *subject)

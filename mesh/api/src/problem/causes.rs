@@ -59,8 +59,9 @@ pub(super) fn group(mut all: Vec<ReportedProblem>) -> Vec<ReportedProblem> {
 
 /// Returns the index of `node_isolated` if only that node reports the failure of another one.
 fn isolation_behind(all: &[ReportedProblem], index: usize) -> Option<usize> {
-    let failure = all.get(index).filter(|it| is_among(&it.problem, &NODE_FAILURES))?;
-    all.iter().position(|it| it.problem.is(Code::NodeIsolated) && it.nodes == failure.nodes)
+    let failure = all.get(index).filter(|reported| is_among(&reported.problem, &NODE_FAILURES))?;
+    all.iter()
+        .position(|other| other.problem.is(Code::NodeIsolated) && other.nodes == failure.nodes)
 }
 
 /// Returns the index of each problem's root cause, which may be the problem itself.
@@ -68,20 +69,20 @@ fn roots(problems: &[&Problem]) -> Vec<usize> {
     let nodes = failures(problems, &NODE_FAILURES, |problem| problem.about().node);
     let services = failures(problems, &SERVICE_FAILURES, |problem| problem.about().service);
 
+    let has_code = |index: usize, code| problems.get(index).is_some_and(|problem| problem.is(code));
     let by_node = |problem: &Problem| {
         let own = problem.about().node.and_then(|node| nodes.get(&node).copied());
-        let is_down = own.and_then(|at| problems.get(at)).is_some_and(|it| it.is(Code::MemberDown));
+        let is_down = own.is_some_and(|index| has_code(index, Code::MemberDown));
         // Lost packets are a cause of their own while the node's agent still answers.
         if is_among(problem, &NODE_FAILURES) || is_down && is_among(problem, &NODE_SYMPTOMS) {
             return own;
         }
+
         // The tasks of a node may still serve without its agent.
-        let has_stopped =
-            |at: &usize| problems.get(*at).is_some_and(|it| !it.is(Code::AgentSilent));
-        let needed =
-            problem.depends_on.iter().map(|node| nodes.get(node).copied().filter(has_stopped));
-        let needed: Option<Vec<usize>> = needed.collect();
-        needed?.first().copied()
+        let failure_of =
+            |node| nodes.get(node).filter(|index| !has_code(**index, Code::AgentSilent));
+        let causes: Option<Vec<&usize>> = problem.depends_on.iter().map(failure_of).collect();
+        causes?.first().map(|index| **index)
     };
     let by_service = |problem: &Problem| {
         let is_part = is_among(problem, &SERVICE_FAILURES) || is_among(problem, &SERVICE_SYMPTOMS);

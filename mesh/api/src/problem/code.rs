@@ -241,7 +241,7 @@ codes! {
     RulesNotEnforced = "rules_not_enforced", Error, Text, "remove the cause, or the rules (docs/rules.md)";
     RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/edge-cases.md)";
     RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
-    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; otherwise restart the container, or create its service anew (docs/edge-cases.md)";
+    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; otherwise restart the container, or recreate its service (docs/edge-cases.md)";
     RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "write the name that `portolan map` shows; aliases and domains do not work";
     UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "check that the kernel has the module udp_diag, or restart the senders after an update";
     ServiceConflict = "service_conflict", Error, Text, "`portolan explain SERVICE` tells more";

@@ -35,7 +35,7 @@ use store::Store;
 pub use changes::{Expectation, TaskFacts};
 pub use downtime::{Downtime, Downtimes};
 pub use event::Kind;
-pub use summary::{fully_held, mark_held};
+pub use summary::{has_fully_held_outage, mark_held};
 
 /// The number of events that are also kept in memory, for a disk that fails or lags.
 const IN_MEMORY: usize = 500;

@@ -53,10 +53,9 @@ pub(crate) fn of(events: &[Event], nodes: usize) -> Vec<Event> {
     all
 }
 
-/// Returns the services of the outages in which, by the counts of all nodes, every client was held and then served.
-pub fn fully_held(all: &Events) -> impl Iterator<Item = &str> {
-    let outages = all.outages.iter().filter(|event| was_fully_held(event, all));
-    outages.filter_map(|event| Some(event.outage.as_ref()?.service.as_str()))
+/// Returns true if, by the counts of all nodes, every client of some outage was held and then served.
+pub fn has_fully_held_outage(all: &Events) -> bool {
+    all.outages.iter().any(|summary| was_fully_held(summary, all))
 }
 
 /// Marks those outages as held. `can_hold_all` returns false for a service with clients that are neither held nor counted.

@@ -24,7 +24,7 @@ const INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::fr
 const MIN_WATCHED_INTERVAL: Duration = Duration::from_secs(2);
 const PER_TASK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The time for which a UDP socket does not make a task ready, if it also publishes TCP ports with other numbers. Their clients are
+/// How long a task with a UDP socket still waits for its TCP ports, if those have other numbers. Their clients are
 /// held meanwhile, and a server that needs longer is not kept from its UDP clients.
 const OTHER_PORTS_GRACE: Duration = Duration::from_secs(10);
 

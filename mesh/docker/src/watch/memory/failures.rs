@@ -155,7 +155,7 @@ impl Watched {
     }
 }
 
-/// Returns true if the task's engine has connected anew since the task was created. After a reboot, Docker reports an exit code
+/// Returns true if the task's engine has reconnected since the task was created. After a reboot, Docker reports an exit code
 /// for each task of the node, as it does after a crash.
 fn may_have_ended_with_node(task: &SwarmTask, nodes: &[SwarmNode]) -> bool {
     nodes.iter().any(|node| node.id == task.node && node.updated_ms > task.created_ms)

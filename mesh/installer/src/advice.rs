@@ -1,4 +1,4 @@
-//! Finds the Swarm's services whose updates make clients wait for a health check, or lose a proxy's requests.
+//! Advice on the Swarm's services: updates that delay or lose requests, and a proxy in host mode.
 
 use portolan_docker::{
     DesiredState, Observed,
