@@ -215,6 +215,7 @@ impl<'a> Run<'a> {
         self.history.check_event(scene, effect, node, since)?;
         self.history.check_restorations(scene, node, is_last || self.turn.is_multiple_of(10))?;
         self.history.check_outages(scene, &watch, prober, since)?;
+        self.history.check_recovery(scene, thorough)?;
         watch::check_arrivals(scene, prober)?;
         prober.clear();
         self.wire.iter_mut().try_for_each(|wire| wire.check(scene))

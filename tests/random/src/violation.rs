@@ -63,6 +63,8 @@ checks! {
     NoFalseError,
     /// `problems` names each dead port.
     DeadPortReported,
+    /// `problems` folds the errors about one failed node or one dead service into one entry.
+    OneEntry,
     /// A restricted worker refuses the commands that need a signer.
     NeedsSigner,
     ExplainClient,
@@ -75,6 +77,10 @@ checks! {
     Events,
     /// `events` counts the clients of an outage as they were served.
     OutageCounts,
+    /// `events --outages` has a row for each outage, which ends when the service is back.
+    OutageRow,
+    /// `events --outages` shows no ongoing outage of a service that works.
+    NoFalseOutage,
     /// `events` counts no failure if all clients were served.
     NoFalseFailure,
     /// `events` has a restored table only if another program has changed one.

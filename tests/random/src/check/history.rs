@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Instant};
 
 use anyhow::Result;
 use portolan_e2e::rows;
+use serde_json::Value;
 
 use super::{Scene, watch::Watch};
 use crate::{
@@ -187,12 +188,65 @@ impl History {
                             && (outage.least.held..=outage.clients).contains(&counts.held)
                     },
                 )?;
+                require_row(scene, name, &outage, true)?;
             } else if step.task().is_some() && after.tasks_behind(name).count() == 0 {
+                require_row(scene, name, &outage, false)?;
                 self.ongoing.insert(name, outage);
             }
         }
         Ok(())
     }
+
+    /// Checks that the table of outages calls no working service down.
+    pub(crate) fn check_recovery(&self, scene: Scene, is_due: bool) -> Result<()> {
+        let state = scene.change.after;
+        if !is_due || self.outages > LISTED_OUTAGES || state.away.is_some() || has_previous(state) {
+            return Ok(());
+        }
+        for &name in state.services.keys().filter(|name| state.is_served(**name)) {
+            scene.eventually(|| {
+                let rows = outage_rows(scene, name)?;
+                let have_ended = rows.iter().all(|row| row["has_ended"] == true);
+                scene.require(Check::NoFalseOutage, Subject::Service(name), have_ended, || {
+                    format!("is served, but its outage goes on: {rows:?}")
+                })
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks the latest row of a service whose outage has affected clients.
+fn require_row(scene: Scene, name: Name, outage: &Outage, has_ended: bool) -> Result<()> {
+    let state = scene.change.after;
+    if outage.least.held + outage.least.failed == 0 || has_previous(state) {
+        return Ok(());
+    }
+    // No datagram is held (docs/operate.md#history).
+    let may_be_held = outage.least.failed == 0 && state.has(name, Setting::TcpOnly);
+
+    scene.eventually(|| {
+        let rows = outage_rows(scene, name)?;
+        let is_right = rows.last().is_some_and(|row| {
+            row["has_ended"] == has_ended && (may_be_held || row["is_held"] == false)
+        });
+        scene.require(Check::OutageRow, Subject::Service(name), is_right, || {
+            let verb = if has_ended { "had" } else { "has" };
+            format!("{verb} {outage:?}, but its rows are {rows:?}")
+        })
+    })
+}
+
+/// Returns a service's rows in `events --outages`, the oldest first.
+fn outage_rows(scene: Scene, name: Name) -> Result<Vec<Value>> {
+    let table = scene.world.json(0, "events --outages")?;
+    let all = rows(&table["outages"]).map(|summary| summary["outage"].clone());
+    Ok(all.filter(|outage| outage["service"] == name.to_string().as_str()).collect())
+}
+
+/// Returns true if a node runs the last release, which has no table of outages.
+fn has_previous(state: &State) -> bool {
+    state.nodes.iter().any(|node| node.is_previous)
 }
 
 /// Returns the clients that the ports of a service have let in during this step.

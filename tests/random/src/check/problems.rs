@@ -19,6 +19,13 @@ use crate::{
 /// (`docs/edge-cases.md#when-a-service-is-down`).
 const LINGERING: Duration = Duration::from_secs(90);
 
+/// The errors that a failed node causes.
+const NODE_ERRORS: [&str; 4] =
+    ["member_down", "node_silent", "agent_silent", "swarm_node_without_agent"];
+/// The errors that a dead service causes.
+const SERVICE_ERRORS: [&str; 4] =
+    ["service_out_of_rotation", "service_tasks_fail", "clients_fail", "port_test_fails"];
+
 /// The causes of errors, each with the time at which it was last there.
 #[derive(Default)]
 pub(crate) struct Causes(BTreeMap<Cause, Instant>);
@@ -48,7 +55,8 @@ impl Causes {
             let errors: Vec<&Value> =
                 problems.filter(|problem| problem["severity"] == "error").collect();
             self.all_have_causes(scene, &errors)?;
-            dead_ports_are_named(scene, &errors)
+            dead_ports_are_named(scene, &errors)?;
+            incidents_are_folded(scene, &errors)
         })
     }
 
@@ -86,6 +94,42 @@ fn dead_ports_are_named(scene: Scene, errors: &[&Value]) -> Result<()> {
         let is_named = errors.iter().any(|error| concerns(error, name));
         let text = || format!("fails its clients, and no error names it: {errors:?}");
         scene.require(Check::DeadPortReported, Subject::Service(name), is_named, text)?;
+    }
+    Ok(())
+}
+
+/// Checks that all errors about the absent node or a dead service belong to one entry.
+fn incidents_are_folded(scene: Scene, errors: &[&Value]) -> Result<()> {
+    let state = scene.change.after;
+    // The last release neither folds problems nor names the service of a port.
+    if state.nodes.iter().any(|node| node.is_previous) {
+        return Ok(());
+    }
+
+    let require_one = |subject: Subject, key: &str, name: String, codes: &[&str]| {
+        let related: Vec<_> = errors
+            .iter()
+            .filter(|error| error["about"][key] == name.as_str())
+            .filter(|error| codes.iter().any(|code| error["code"] == *code))
+            .collect();
+        if related.len() < 2 {
+            return Ok(());
+        }
+        let entries = related.iter().filter(|error| error["caused_by"].is_null()).count();
+        scene.require(Check::OneEntry, subject, entries <= 1, || {
+            format!("{name} has {entries} entries for one incident: {related:?}")
+        })
+    };
+
+    if let Some(away) = &state.away {
+        require_one(Subject::Cluster, "node", format!("n{}", away.node + 1), &NODE_ERRORS)?;
+    }
+    for name in Name::ALL.into_iter().filter(|name| state.is_dead(*name)) {
+        // A closed port explains only the failures at that port.
+        let is_closed = |error: &&Value| error["code"] == "port_closed" && concerns(error, name);
+        if !errors.iter().any(is_closed) {
+            require_one(Subject::Service(name), "service", name.to_string(), &SERVICE_ERRORS)?;
+        }
     }
     Ok(())
 }
