@@ -31,6 +31,9 @@ http:
   services: {app: {loadBalancer: {servers: [{url: 'http://app'}]}}}
 ";
 
+/// The number of times that a short job runs.
+const JOB_RUNS: usize = 15;
+
 struct Shop {
     cluster: Cluster,
     /// The directory of PostgreSQL's programs.
@@ -59,6 +62,9 @@ fn services_talk_past_ipvs_and_encrypted() -> Result<()> {
     if has_part("rules") {
         shop.keeps_rules()?;
         shop.updates_and_removes_a_protected_service()?;
+    }
+    if has_part("jobs") {
+        shop.serves_jobs_that_retry()?;
     }
     if has_part("encryption") {
         encryption::goes_on_and_off(&mut shop)?;
@@ -226,6 +232,41 @@ impl Shop {
         }
         self.say("a protected service is updated and removed");
         sh(self.cluster.engine(1)?, "docker kill $(docker ps -qf name=stats)").map(drop)
+    }
+
+    /// A job's first call races with its node's agent, and IPVS may get it. That costs nothing unless the database has `from`.
+    fn serves_jobs_that_retry(&self) -> Result<()> {
+        let update = "service update -d --no-resolve-image";
+        ensure!(self.failed_first_calls()? == 0, "a job fails although the database has no rules");
+
+        self.cluster.docker(0, &format!("{update} --label-add portolan.from=dump:5432 db"))?;
+        let is_refused = || self.sql("client", "select 1").is_err();
+        wait_until(PATIENCE, "a stranger is refused", || Ok(is_refused().then_some(())))?;
+        let failed = self.failed_first_calls()?;
+        self.say(&format!("with `from`, {failed} of {JOB_RUNS} jobs needed a second try"));
+
+        self.cluster.docker(0, &format!("{update} --label-rm portolan.from db"))?;
+        wait_until(PATIENCE, "all may call again", || self.sql("client", "select 1").map(Some))
+            .map(drop)
+    }
+
+    /// Runs `pg_dump` in one new container after another, and counts the first tries that fail. A second try must succeed.
+    fn failed_first_calls(&self) -> Result<usize> {
+        let docker = |line: &str| self.cluster.docker(0, line);
+        let dump = format!("{}/pg_dump -h db -U postgres -s >/dev/null 2>&1", self.bin);
+        docker(&format!(
+            "service create -d --no-resolve-image --network shop --name dump --constraint node.hostname==n1 \
+             --mode replicated-job --replicas {JOB_RUNS} --max-concurrent 1 --restart-condition none -e PGCONNECT_TIMEOUT=10 {MACHINE} \
+             busybox:testbed sh -c 'if {dump}; then echo first; elif {dump}; then echo second; else echo never; fi'"
+        ))?;
+        let results = wait_until(10 * PATIENCE, "all jobs have run", || {
+            let results = docker("service logs --raw dump")?;
+            Ok((results.lines().count() == JOB_RUNS).then_some(results))
+        })?;
+        docker("service rm dump")?;
+
+        ensure!(!results.contains("never"), "a job fails twice: {results}");
+        Ok(results.matches("second").count())
     }
 
     /// Replaces the application's tasks under load. Fails if a request is lost.
