@@ -15,7 +15,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: Prometheus does not reach the agent"
+          summary: "{{ $labels.instance }}: Prometheus cannot reach the agent"
       # `/readyz` and `portolan status` show why.
       - alert: PortolanNodeNotReady
         expr: portolan_node_ready == 0 unless portolan_node_cordoned == 1
@@ -30,14 +30,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The error {{ $labels.code }} is reported by {{ $value }} of the nodes; `portolan problems` shows the remedy"
+          summary: "Error {{ $labels.code }} on {{ $value }} node(s); `portolan problems` shows the remedy"
       - alert: PortolanWarning
         # Many images publish ports that they do not use. If no port works, the service is down, which has its own alert.
         expr: count by (job, code) (portolan_node_findings{severity="warning", code!~"port_never_opened|target_port_wrong"})
         for: 30m
         labels: {severity: info}
         annotations:
-          summary: "The warning {{ $labels.code }} is reported by {{ $value }} of the nodes; `portolan problems` shows the remedy"
+          summary: "Warning {{ $labels.code }} on {{ $value }} node(s); `portolan problems` shows the remedy"
       # Start the node's agent, or run `portolan problems`, which says what the other nodes see of it.
       - alert: PortolanMemberDown
         expr: >-
@@ -46,7 +46,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} members of the cluster are down"
+          summary: "{{ $value }} cluster member(s) down"
 
       # `portolan explain SERVICE` shows why no task takes new flows, and `portolan events SERVICE` since when.
       - alert: PortolanServiceWithoutHealthyTask
@@ -64,14 +64,14 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Service {{ $labels.service }}: it is down, or keeps going down"
+          summary: "Service {{ $labels.service }} is down or flapping"
       # `portolan status` names the ports and the reason, such as another process on the port.
       - alert: PortolanPortNotServed
         expr: portolan_plane_frontends{plane="relay", state="failed"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} published ports or virtual addresses are not served"
+          summary: "{{ $labels.instance }}: {{ $value }} published ports or virtual addresses are not being served"
       # The reason is one of those in docs/metrics.md. For `limit`, raise `max_connections` or look for a flood.
       - alert: PortolanFlowsRefused
         # Flows have been refused for five minutes. The alert begins only while that goes on.
@@ -81,14 +81,14 @@ groups:
           and on (service, reason) (irate(portolan_plane_refused_total[2m]) > 0 or ALERTS{alertname="PortolanFlowsRefused"})
         labels: {severity: warning}
         annotations:
-          summary: "Service {{ $labels.service }}: flows are refused ({{ $labels.reason }})"
+          summary: "Service {{ $labels.service }}: flows are being refused ({{ $labels.reason }})"
       # Check the task, and add a health check (docs/options.md) so that it gets no new flows while it fails.
       - alert: PortolanTaskDoesNotAnswer
         expr: sum by (service, task) (rate(portolan_plane_connect_failures_total[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Service {{ $labels.service }}: connections to its task {{ $labels.task }} fail"
+          summary: "Service {{ $labels.service }}: connections to task {{ $labels.task }} are failing"
 
       # Raise `fast_path_flows` (docs/portolan.toml). New flows share a smaller table when this one is full.
       - alert: PortolanFlowTableFull
@@ -105,28 +105,28 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the kernel refuses changes to the overlay"
+          summary: "{{ $labels.instance }}: the kernel is rejecting overlay changes"
       # The reason is one of those in docs/metrics.md. See also what a task can reach (docs/security.md).
       - alert: PortolanOverlayDrops
         expr: sum by (instance, reason) (rate(portolan_overlay_dropped_packets_total[5m])) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the overlay drops {{ $value | humanize }} packets per second ({{ $labels.reason }})"
+          summary: "{{ $labels.instance }}: the overlay is dropping {{ $value | humanize }} packets per second ({{ $labels.reason }})"
       # `portolan encryption` names the nodes, and `portolan netcheck` the cause.
       - alert: PortolanTunnelDown
         expr: portolan_tunnel_peers{state="unreachable"} > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} nodes do not answer through WireGuard"
+          summary: "{{ $labels.instance }}: {{ $value }} node(s) unreachable over WireGuard"
       # `portolan addresses` names the cause.
       - alert: PortolanAddressNotHeld
         expr: max by (address) (portolan_address_holders) == 0 or max by (address) (portolan_address_problems) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Address {{ $labels.address }}: no node holds it, its command fails, or a port does not answer there"
+          summary: "Address {{ $labels.address }}: no node holds it, its command is failing, or one of its ports is unreachable"
       # A floating address (docs/addresses.md) has left a failing node in the last 15 minutes. Look at that node.
       - alert: PortolanAddressMoved
         expr: >-
@@ -134,7 +134,7 @@ groups:
           (portolan_address_last_move_timestamp_seconds{reason!~"new|drain|stop|excluded"}) < 900
         labels: {severity: warning}
         annotations:
-          summary: "Address {{ $labels.address }} has moved to {{ $labels.holder }} after a fault: {{ $labels.reason }}"
+          summary: "Address {{ $labels.address }} moved to {{ $labels.holder }} after a failure: {{ $labels.reason }}"
       # The network between the two nodes loses packets, or one of them is overloaded.
       - alert: PortolanPingsLost
         expr: >-
@@ -143,7 +143,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the pings to {{ $labels.member }} are lost"
+          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} ping loss to {{ $labels.member }}"
       # Check the upstream resolvers of the node: `portolan_dns_forward_failures_total` counts their failures.
       - alert: PortolanDnsErrors
         expr: >-
@@ -152,4 +152,4 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the DNS queries fail"
+          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of DNS queries are failing"

@@ -61,12 +61,12 @@ tests:
         alertname: PortolanServiceWithoutHealthyTask
         exp_alerts:
           - exp_labels: {severity: critical, service: web}
-            exp_annotations: {summary: "Service web: it is down, or keeps going down"}
+            exp_annotations: {summary: "Service web is down or flapping"}
       - eval_time: 50m
         alertname: PortolanPingsLost
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1, member: n3}
-            exp_annotations: {summary: "n1: 25% of the pings to n3 are lost"}
+            exp_annotations: {summary: "n1: 25% ping loss to n3"}
       - eval_time: 50m
         alertname: PortolanFlowTableFull
         exp_alerts:
@@ -105,7 +105,7 @@ tests:
         alertname: PortolanError
         exp_alerts:
           - exp_labels: {severity: warning, job: portolan, code: port_not_served}
-            exp_annotations: {summary: "The error port_not_served is reported by 2 of the nodes; `portolan problems` shows the remedy"}
+            exp_annotations: {summary: "Error port_not_served on 2 node(s); `portolan problems` shows the remedy"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 50m

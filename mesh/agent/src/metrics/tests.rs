@@ -175,7 +175,7 @@ fn the_docs_list_exactly_what_the_code_defines() {
 
 #[test]
 fn the_docs_list_every_reason_of_the_fast_path_with_its_meaning() {
-    let after = DOCS.split("## Reasons of the fast path").nth(1).unwrap();
+    let after = DOCS.split("## Fast path reasons").nth(1).unwrap();
     let table = after.split("## ").next().unwrap();
     let listed: Vec<&str> = table.lines().filter(|l| l.starts_with("| `")).collect();
     let defined: Vec<String> = portolan_ebpf::COUNTERS

@@ -12,7 +12,7 @@ function time(ms) {
   return el("time", { dateTime: date.toISOString(), className: "mono" }, isToday ? date.toLocaleTimeString() : date.toLocaleString());
 }
 
-const EVENTS = { id: "events", title: "Events of the last 24 hours", empty: "Nothing has happened.", columns: [
+const EVENTS = { id: "events", title: "Events in the last 24 hours", empty: "No events.", columns: [
   ["Time", r => time(r.time_ms)],
   ["Subject", r => el("span", {}, el("b", {}, r.subject), " ", badge(KINDS.get(r.code)))],
   ["Event", r => r.text],
@@ -30,18 +30,18 @@ const clients = (outage, field) => outage.clients ? short(outage.clients[field])
 // Clients that got no answer, or left while they were held, may have succeeded at another attempt.
 const doubtful = it => soft(it && it.unanswered + it.abandoned ? ` (+${short(it.unanswered + it.abandoned)} unanswered)` : "");
 
-const OUTAGES = { id: "outages", title: "Outages of the last 24 hours", most: 10, columns: [
+const OUTAGES = { id: "outages", title: "Outages in the last 24 hours", most: 10, columns: [
   ["Service", r => serviceLink(r.outage.service)],
   ["Start", r => time(r.time_ms)],
-  ["Length", r => length(r.outage)],
+  ["Duration", r => length(r.outage)],
   ["Held", r => clients(r.outage, "held"), "num"],
   ["Failed", r => el("span", {}, clients(r.outage, "failed"), doubtful(r.outage.clients)), "num"],
   ["Likely cause", r => el("span", {}, r.outage.cause, soft(r.loss === "node" && ` (seen by ${some([...r.seen_by].sort(), 3)})`))],
 ] };
 
 export function timeline({ events, filter }) {
-  if (!events) return [note("Waiting for the events of all nodes.")];
-  const more = note(mono("portolan events"), " shows the last week, and the bans that were made by hand.");
+  if (!events) return [note("Loading events from all nodes.")];
+  const more = note(mono("portolan events"), " shows the last week, including manual bans.");
   const outages = events.outages.length ? [table(OUTAGES, [...events.outages].reverse(), filter)] : [];
   return [...outages, table(EVENTS, [...events.events].reverse(), filter, ...missingNotes(events.unanswered), more)];
 }

@@ -11,7 +11,7 @@ export const nodes = ({ all, history, filter }) => [
   table(NODES, all.nodes.map(row => ({ ...row, recent: recent(history?.nodes, row.name) })), filter),
   table(ADDRESSES, all.addresses, filter),
   table(PLANES, all.status.planes, filter,
-    note(`The agent has run for ${duration(all.status.uptime_s)}. The overlay's MTU is ${all.status.overlay_mtu}. Gossip encryption is ${all.status.encryption}.`)),
+    note(`The agent has been up for ${duration(all.status.uptime_s)}. The overlay MTU is ${all.status.overlay_mtu}. Gossip encryption is ${all.status.encryption}.`)),
   table(PORTS, all.status.ports, filter),
 ];
 
@@ -23,7 +23,7 @@ export function tasks({ all, filter }) {
 // A service may be called "constructor".
 const recent = (byName, name) => byName && Object.hasOwn(byName, name) ? byName[name] : null;
 
-const SERVICES = { title: "Services", empty: "No services yet. `portolan apply -f stack.yml` declares some.", columns: [
+const SERVICES = { title: "Services", empty: "No services yet. Create them with `portolan apply -f stack.yml`.", columns: [
   ["Service", r => serviceLink(r.name)],
   ["Tasks", r => el("span", {}, badgeOf(r.healthy, Math.max(r.tasks, r.wanted ?? 0))), "num"],
   ["Through this node, last 15 minutes", r => sparkline(r.recent)],
@@ -43,7 +43,7 @@ const NETWORKS = { title: "Networks", empty: "No networks.", columns: [
 ] };
 
 const NODES = { title: "Nodes", empty: "No nodes.", columns: [
-  ["Node", r => el("span", {}, el("span", { className: "name", title: r.id }, r.name), r.me ? soft(" this one") : "")],
+  ["Node", r => el("span", {}, el("span", { className: "name", title: r.id }, r.name), r.me ? soft(" this node") : "")],
   ["Membership", r => badge(r.membership)],
   ["State", r => badge(r.state)],
   ["Address", r => mono(r.address)],
@@ -54,7 +54,7 @@ const NODES = { title: "Nodes", empty: "No nodes.", columns: [
   ["Version", r => soft(r.version)],
 ] };
 
-const ADDRESSES = { title: "Floating addresses", empty: "None. `portolan address add IP` gives the cluster one address.", columns: [
+const ADDRESSES = { title: "Floating addresses", empty: "No floating addresses. Add one with `portolan address add IP`.", columns: [
   ["Address", r => mono(r.address)],
   ["Mode", r => r.mode + (r.exclusive ? ", exclusive" : "")],
   ["Holder", r => r.holders.length ? el("span", { className: "name" }, r.holders.join(", ")) : badge("not served")],
@@ -63,14 +63,14 @@ const ADDRESSES = { title: "Floating addresses", empty: "None. `portolan address
   ["Problems", r => lines(r.problems, bad)],
 ] };
 
-const PLANES = { title: "Forwarding on this node", empty: "It has not started yet.", columns: [
-  ["By", r => el("span", { className: "name" }, r.plane === "relay" ? "relay" : "fast path (ebpf)")],
-  ["Serves", r => r.serving ? badge("serving") : soft("no")],
+const PLANES = { title: "Forwarding on this node", empty: "Forwarding has not started yet.", columns: [
+  ["Path", r => el("span", { className: "name" }, r.plane === "relay" ? "relay" : "fast path (ebpf)")],
+  ["Serving", r => r.serving ? badge("serving") : soft("no")],
   ["Reason", r => r.reason],
   ["Ports", r => String(r.frontends), "num"],
 ] };
 
-const PORTS = { title: "Ports of this node", empty: "Nothing is published.", columns: [
+const PORTS = { title: "Ports on this node", empty: "No published ports.", columns: [
   ["Port", r => mono(r.frontend)],
   ["Service", r => r.service],
   ["State", r => badge(r.problem ? "not served" : r.active ? "serving" : "no task")],
@@ -80,7 +80,7 @@ const PORTS = { title: "Ports of this node", empty: "Nothing is published.", col
   ["Problem", r => r.problem ? bad(r.problem) : ""],
 ] };
 
-const TASKS = { title: "Tasks", empty: "No tasks yet. `portolan task add SERVICE --netns PATH` adds one.", columns: [
+const TASKS = { title: "Tasks", empty: "No tasks yet. Add one with `portolan task add SERVICE --netns PATH`.", columns: [
   ["Task", r => el("span", { className: "name", title: r.id }, r.name)],
   ["State", r => badge(r.state)],
   ["Reason", r => r.state === "unhealthy" ? bad(r.reason) : soft(r.reason)],

@@ -64,7 +64,7 @@ async function load(source) {
 function render() {
   const data = Object.fromEntries(needs.map(key => [key, sources[key].value]));
   const failed = needs.map(key => sources[key]).find(it => it.error);
-  const [className, textContent] = failed ? ["lost", "no answer"] : data.all ? ["", "live"] : ["waiting", "connecting"];
+  const [className, textContent] = failed ? ["lost", "disconnected"] : data.all ? ["", "live"] : ["waiting", "connecting"];
   if ($("#live").textContent !== textContent) Object.assign($("#live"), { className, textContent });
   const sections = failed ? [outage(failed)] : [];
   if (data.all) {
@@ -79,8 +79,8 @@ function render() {
 }
 
 const outage = ({ path, error, loaded }) => el("section", { id: "outage", className: "verdict bad" },
-  el("h2", {}, loaded ? `The agent has not answered since ${loaded.toLocaleTimeString()}` : "The agent does not answer"),
-  el("p", {}, `The page is out of date. It keeps asking for ${path}: ${error}.`));
+  el("h2", {}, loaded ? `The agent has been unreachable since ${loaded.toLocaleTimeString()}` : "The agent is unreachable"),
+  el("p", {}, `This page is out of date. Failed to load ${path}: ${error}. Retrying.`));
 
 // A section that has not changed keeps its focus, its scroll position and the reader's selection.
 function replaceChanged(parent, sections) {

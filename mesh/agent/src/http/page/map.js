@@ -5,7 +5,7 @@ import { bad, bytes, el, href, link, missingNotes, note, plural, serviceLink, sh
 const MARGIN = 22, MAX_LABEL = 15;
 
 export function map({ calls, filter, options }) {
-  if (!calls) return [note("Waiting for the calls of all nodes.")];
+  if (!calls) return [note("Loading calls from all nodes.")];
   const service = options.get("service"), { Ok: drawing, Err: error } = calls.drawing;
   const picture = drawing?.boxes.length ? draw(drawing, calls, options) : el("div", { className: "none" }, error ?? CALLS.empty);
   const missing = missingNotes(calls.missing);
@@ -28,12 +28,12 @@ function toolbar(calls, options) {
   const onchange = ({ target: { value } }) => { location.hash = href("map", value ? { stack: value } : {}); };
   const stacks = ["", ...calls.stacks].map(value => el("option", { value, defaultSelected: value === options.get("stack") }, value || "All stacks"));
   return el("div", { className: "toolbar" },
-    el("h2", {}, options.get("service") ?? "Who calls whom"),
-    options.has("service") ? link("Whole map", "#map") : el("select", { onchange, ariaLabel: "Stack" }, ...stacks),
+    el("h2", {}, options.get("service") ?? "Service map"),
+    options.has("service") ? link("Full map", "#map") : el("select", { onchange, ariaLabel: "Stack" }, ...stacks),
     toggle("zoom", "Actual size", "Fit to window"),
     calls.removed.length ? toggle("removed", `Show ${plural(calls.removed.length, "removed service")}`, "Hide removed services") : "",
-    calls.missing.length ? bad(`Incomplete on ${plural(calls.missing.length, "node")}`) : "",
-    note("Red calls fail. Dashed calls are refused by a rule, or only audited if they are amber."));
+    calls.missing.length ? bad(`Incomplete data from ${plural(calls.missing.length, "node")}`) : "",
+    note("Red: failing. Dashed: refused by a rule. Dashed amber: audited only."));
 }
 
 function draw({ boxes, stacks, edges }, { rows, removed }, options) {
@@ -86,13 +86,13 @@ const clip = label => label.length > MAX_LABEL ? label.slice(0, 7) + "…" + lab
 const allowed = list => list ? list.join(", ") || "nobody" : "anybody";
 const port = row => row.port ? `${row.port}/${row.protocol}` : isNaN(row.protocol) ? "others" : `protocol ${row.protocol}`;
 
-const RULES = { id: "rules", title: "Rules", empty: "No service or container has this name now.", columns: [
+const RULES = { id: "rules", title: "Rules", empty: "No service or container currently has this name.", columns: [
   ["May be called by", r => allowed(r?.from)],
   ["May call", r => allowed(r?.to)],
-  ["Other calls", r => !r ? "" : r.audit ? "are only counted (audit)" : "are refused"],
+  ["Other calls", r => !r ? "" : r.audit ? "are allowed and counted (audit)" : "are refused"],
 ] };
 
-const CALLS = { title: "Calls", empty: "No calls have been counted.", columns: [
+const CALLS = { title: "Calls", empty: "No calls recorded.", columns: [
   ["From", r => serviceLink(r.from)],
   ["To", r => serviceLink(r.to)],
   ["Port", r => mono(port(r))],
@@ -100,7 +100,7 @@ const CALLS = { title: "Calls", empty: "No calls have been counted.", columns: [
   ["Failed", r => (r.failing ? bad : String)(short(r.failures)), "num"],
   ["Sent", r => bytes(r.bytes_sent), "num"],
   ["Received", r => bytes(r.bytes_received), "num"],
-  ["Resent", r => short(r.retransmissions), "num"],
+  ["Retransmits", r => short(r.retransmissions), "num"],
   ["Round trip", r => r.rtt_us === null ? "" : (r.rtt_us / 1000).toFixed(2) + " ms", "num"],
   ["Rules", r => r.refused ? bad("refused " + short(r.refused)) : r.would_refuse ? "would refuse " + short(r.would_refuse) : ""],
 ] };

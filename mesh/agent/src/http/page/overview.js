@@ -10,15 +10,15 @@ const EXPANDED = href("overview", { all: true });
 export function overview({ all, problems, top, filter, options }) {
   const expanded = options.has("all"), limit = expanded ? {} : { most: FIRST_ROWS, more: EXPANDED };
   const head = [verdict(problems, all, expanded), tiles(all, top)];
-  if (!top) return [...head, note("Waiting for the traffic of all nodes.")];
+  if (!top) return [...head, note("Loading traffic from all nodes.")];
   const failingFirst = [...top.ports].sort((a, b) => (b.failed_per_s > 0) - (a.failed_per_s > 0));
-  const unknown = top.missing.length ? { empty: "Nothing has been counted, but figures are missing." } : {};
+  const unknown = top.missing.length ? { empty: "No traffic recorded, but the data is incomplete." } : {};
   return [
     ...head,
     table({ ...PORTS, ...limit, ...unknown }, failingFirst, filter, ...missingNotes(top.missing)),
     table({ ...CLIENTS, ...limit, ...unknown }, top.clients, filter, top.redacted
-      ? note("Addresses are shown only to a browser on the node's loopback, or with ", mono("http_show_clients = true"), ". ", mono("portolan top"), " shows them too.")
-      : note(mono("portolan ban ADDRESS"), " stops a client on all nodes.")),
+      ? note("Client addresses are visible only to browsers on loopback, unless you set ", mono("http_show_clients = true"), ". ", mono("portolan top"), " also shows them.")
+      : note(mono("portolan ban ADDRESS"), " blocks a client on all nodes.")),
   ];
 }
 
@@ -26,7 +26,7 @@ export const errorsOf = problems => problems?.problems.filter(it => it.severity 
 
 function verdict(problems, { status, nodes }, expanded) {
   const box = (tone, ...children) => el("section", { id: "problems", className: "verdict " + tone }, ...children);
-  if (!problems) return box("", el("h2", {}, "Waiting for the problems of all nodes"));
+  if (!problems) return box("", el("h2", {}, "Checking all nodes for problems"));
   const errors = errorsOf(problems), warnings = problems.problems.length - errors, silent = problems.unanswered;
   const causes = problems.problems.filter(it => it.caused_by === undefined);
   const effectsOf = cause => problems.problems.filter(it => problems.problems[it.caused_by] === cause);
@@ -39,7 +39,7 @@ function verdict(problems, { status, nodes }, expanded) {
   const items = [
     ...ordered.map(cause => problem(cause, effectsOf(cause))),
     ...silent.filter(it => !isDown(it.node)).map(it => el("p", {}, it.reason)),
-    ...doubted.map(name => el("p", {}, `Node ${name} has just missed its pings. The list of problems may be out of date.`)),
+    ...doubted.map(name => el("p", {}, `Node ${name} just stopped answering pings. This list may be out of date.`)),
     ...status.not_ready.map(reason => el("p", {}, `${status.node} is not ready: ${reason}`)),
   ];
   if (!items.length) return box("good", el("h2", {}, `No problems on ${plural(problems.answered.length, "node")}`));
@@ -83,14 +83,14 @@ function tiles({ status, nodes, services, tasks }, top) {
     traffic("Failures per second", total("failed_per_s", failures), `${total("refused_per_s", rate)} banned or limited`),
     traffic("Sent per second", total("bytes_out_per_s", bytes), `${total("bytes_in_per_s", bytes)} received`),
     tile("Nodes alive", (alive < members.length ? bad : String)(`${alive} of ${members.length}`), ""),
-    tile("Tasks healthy", `${healthy} of ${tasks.length}`, plural(services.length, "service")),
-    tile("Overlay encryption", status.overlay_encryption, status.unencrypted.length ? `not for ${status.unencrypted.length} of Docker's networks` : ""));
+    tile("Healthy tasks", `${healthy} of ${tasks.length}`, plural(services.length, "service")),
+    tile("Overlay encryption", status.overlay_encryption, status.unencrypted.length ? `${plural(status.unencrypted.length, "Docker network")} unencrypted` : ""));
 }
 
 const rate = value => short(Math.round(value));
 const failures = value => value ? bad(rate(Math.max(value, 1))) : "0";
 
-const PORTS = { id: "ports", title: "Published ports", empty: "Portolan serves no published port.", columns: [
+const PORTS = { id: "ports", title: "Published ports", empty: "Portolan is not serving any published ports.", columns: [
   ["Port", r => mono(r.port)],
   ["Service", r => el("span", {}, serviceLink(r.service), " ", r.held ? el("span", { className: "badge warn" }, `${short(r.held)} held`) : "")],
   ["Open", r => short(r.open), "num"],
@@ -101,8 +101,8 @@ const PORTS = { id: "ports", title: "Published ports", empty: "Portolan serves n
   ["Refused/s", r => rate(r.refused_per_s), "num"],
 ] };
 
-const CLIENTS = { id: "clients", title: "Busiest clients of the last minute", empty: "No client has connected.", columns: [
-  ["Client", r => el("span", { title: "Enters at " + some(r.nodes, 8) }, r.client ? mono(r.client) : soft("hidden"), " ", r.banned ? badge("banned") : "")],
+const CLIENTS = { id: "clients", title: "Busiest clients in the last minute", empty: "No clients have connected.", columns: [
+  ["Client", r => el("span", { title: "Connects through " + some(r.nodes, 8) }, r.client ? mono(r.client) : soft("hidden"), " ", r.banned ? badge("banned") : "")],
   ["Port", r => el("span", { title: r.service }, mono(r.port))],
   ["Open", r => short(r.open), "num"],
   ["Attempts", r => short(r.attempts), "num"],

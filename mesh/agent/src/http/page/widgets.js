@@ -36,7 +36,7 @@ export function sparkline(line) {
   const height = value => value && Math.max(2, 24 * value / most);
   const area = (values, className) => svg("path", { class: className,
     d: "M0 24" + values.map((value, at) => `V${(24 - height(value)).toFixed(1)}H${at + 1}`).join("") + "V24z" });
-  const said = `${flows} new flows and ${failures} failures in the last 15 minutes; ${most} at most in 10 s`;
+  const said = `${flows} new flows and ${failures} failures in the last 15 minutes; peak of ${most} in 10 s`;
   return el("span", { className: "graph", title: said },
     svg("svg", { viewBox: `0 0 ${line.flows.length} 24`, preserveAspectRatio: "none", role: "img", "aria-label": said },
       area(line.flows, "flows"), area(line.failures, "failures")),
@@ -67,8 +67,8 @@ export const serviceLink = name => el("a", { className: "name", href: href("map"
 export function missingNotes(missing) {
   if (!missing.length) return [];
   const nodes = [...new Set(missing.map(it => it.node))], reasons = [...new Set(missing.map(it => it.reason))];
-  const more = reasons.length > 3 ? [`+${reasons.length - 3} more. The command line lists all reasons.`] : [];
-  return [`Figures are missing from ${some(nodes, 6)}:`, ...reasons.slice(0, 3), ...more].map(text => note(text));
+  const more = reasons.length > 3 ? [`+${reasons.length - 3} more. Use the CLI to see all reasons.`] : [];
+  return [`Data is missing from ${some(nodes, 6)}:`, ...reasons.slice(0, 3), ...more].map(text => note(text));
 }
 
 function cell([label, make, className], row) {
@@ -88,7 +88,7 @@ export function table({ id, title, columns, empty, most = MAX_ROWS, more }, all,
     if (tr.textContent.toLowerCase().includes(filter)) rows.push(tr);
   }
   const count = rows.length === all.length ? String(all.length) : `${rows.length} of ${all.length}`;
-  const rest = rows.length < most || all.length === most ? "" : soft(more ? link("Show all", more) : "The filter finds the others.");
+  const rest = rows.length < most || all.length === most ? "" : soft(more ? link("Show all", more) : "Use the filter to find the rest.");
   const heads = columns.map(([label, , className]) => el("th", { scope: "col", className: className || "" }, label));
   const body = rows.length
     ? el("table", {}, el("thead", {}, el("tr", {}, ...heads)), el("tbody", {}, ...rows))
