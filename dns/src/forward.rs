@@ -116,11 +116,11 @@ impl Forwarder {
         if addresses.is_empty() {
             return Err(match listed.first() {
                 None => format!(
-                    "{} lists no resolver to forward to: add one, or set --dns-upstream; an agent in a container reads the node's file only when the container starts",
+                    "{} lists no upstream resolver: add one, or set --dns-upstream; an agent in a container reads the node's file only when the container starts",
                     self.source
                 ),
                 Some(first) => format!(
-                    "{} lists only the resolver {}, which is this agent: set a resolver to forward to with --dns-upstream",
+                    "{} lists only the resolver {}, which is this agent: set an upstream resolver with --dns-upstream",
                     self.source,
                     first.ip()
                 ),

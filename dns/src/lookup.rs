@@ -43,7 +43,7 @@ pub async fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
     options.ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
     let (domain, search, _) = config.into_parts();
     // Often only the first resolver knows internal names. One resolver with all servers would ask two at once.
-    let mut failed = "/etc/resolv.conf names no resolver".to_owned();
+    let mut failed = "/etc/resolv.conf lists no resolver".to_owned();
     for server in servers {
         let (ip, client) = (server.ip(), Client::new(server, TIMEOUT));
         let server = NameServerConfig::udp_and_tcp(ip);
@@ -55,7 +55,7 @@ pub async fn look_up(name: &str) -> Result<Vec<IpAddr>, String> {
         match timeout(TIMEOUT, resolver.lookup_ip(name.clone())).await {
             Ok(Ok(found)) => return Ok(found.iter().collect()),
             Ok(Err(error)) if error.is_no_records_found() => {
-                return Err(format!("{ip} knows no address for it"));
+                return Err(format!("{ip} returned no address for it"));
             }
             Ok(Err(error)) => failed = format!("{ip}: {error}"),
             Err(_) => failed = format!("{ip} does not answer"),

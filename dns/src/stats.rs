@@ -111,7 +111,7 @@ impl Problems {
     pub(crate) fn clear(&self, object: &str) {
         let mut problems = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if problems.remove(object).is_some() {
-            tracing::info!("{object}: works again");
+            tracing::info!("{object}: working again");
         }
     }
 

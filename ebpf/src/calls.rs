@@ -77,7 +77,7 @@ impl Calls {
     /// The kernel refuses it, or this build has none.
     pub fn open(pins: &Path, cgroup: &Path) -> Result<Self, EbpfError> {
         let (root, pins) = (pins.to_owned(), pins.join(Self::DIR));
-        let own = syscall::netns_cookie().doing("read the cookie of a namespace")?;
+        let own = syscall::netns_cookie().doing("read a namespace's cookie")?;
         let mut object = maps::load(CALLS, &pins, &[("calls", sizes::of_sockets())])?;
         let mut node: Array<MapData, u64> = maps::take(&mut object, "node_netns")?;
         node.set(0, own, 0).doing("write the node's namespace")?;
@@ -128,7 +128,7 @@ impl Calls {
             }
         }
         if let Some(direct) = DockerVips::not_by_vip(&self.root)? {
-            for (key, count) in maps::read_live(&direct, "the calls that avoid VIPs")? {
+            for (key, count) in maps::read_live(&direct, "the calls that bypass VIPs")? {
                 all.entry(Call::from(key)).and_modify(|counts| counts.not_by_vip = count);
             }
         }

@@ -106,7 +106,7 @@ impl DockerVips {
     pub fn set_lease(&mut self, time: Option<Duration>) -> Result<(), EbpfError> {
         let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).unwrap_or_default();
         let until = time.map_or(0, |time| (now + time).as_nanos() as u64);
-        Ok(self.lease.set(0, until, 0).doing("write the lease of Docker's VIPs")?)
+        Ok(self.lease.set(0, until, 0).doing("write the lease for Docker's VIPs")?)
     }
 
     /// Makes the programs serve these VIPs for TCP and UDP whatever the lease says.

@@ -18,7 +18,7 @@ pub enum EbpfError {
     Absent(&'static str),
     /// The pins belong to an agent in another network namespace. Nothing changed.
     #[error(
-        "{} belongs to the fast path of another network namespace: give this agent its own directory (--bpf-dir)",
+        "{} belongs to a fast path in another network namespace: give this agent its own directory (--bpf-dir)",
         path.display()
     )]
     Foreign {
@@ -27,7 +27,7 @@ pub enum EbpfError {
     },
     /// The pinned flow table has another size than the requested one. Nothing changed.
     #[error(
-        "{} has room for {present} flows, not for {wanted}: keep the old number, or stop the agent, which ends all flows, \
+        "{} has room for {present} flows, not {wanted}: keep the old number, or stop the agent, which closes all flows, \
          and start it again",
         path.display()
     )]
@@ -55,7 +55,7 @@ pub enum EbpfError {
     },
     /// The verifier needs the kernel's own types for global functions.
     #[error(
-        "this kernel has no BTF (CONFIG_DEBUG_INFO_BTF), which the fast path needs; those of Debian and Ubuntu have it, and that of Raspberry Pi OS does not"
+        "this kernel has no BTF (CONFIG_DEBUG_INFO_BTF), which the fast path needs; Debian and Ubuntu kernels have it, but the Raspberry Pi OS kernel does not"
     )]
     NoBtf(#[source] Box<Self>),
     /// Another operation failed.

@@ -46,7 +46,7 @@ pub fn end_lease(root: &Path) -> Result<bool, OpError> {
     let mut hosts: Array<MapData, Host> = map(&pin)?;
     let host = hosts.get(&0, 0).doing("read the lease")?;
     // A lease of 0 never ends.
-    hosts.set(0, Host { lease: 1, ..host }, 0).doing("end the lease")?;
+    hosts.set(0, Host { lease: 1, ..host }, 0).doing("release the lease")?;
     Ok(true)
 }
 

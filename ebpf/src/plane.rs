@@ -245,7 +245,8 @@ impl EbpfPlane {
     /// Returns the nodes whose tasks have left a client without an answer since the last call. If the map cannot be read, a
     /// later call has them.
     pub fn take_suspects(&mut self) -> Vec<portolan_model::NodeId> {
-        let all = crate::maps::read(&self.maps.suspects, "the silent backends").unwrap_or_default();
+        let all =
+            crate::maps::read(&self.maps.suspects, "the unreachable backends").unwrap_or_default();
         let nodes = all.iter().filter_map(|(node, backend)| {
             let _ = self.maps.suspects.remove(node);
             Some(portolan_model::NodeId::from_bytes(
@@ -308,8 +309,8 @@ impl DataPlane for EbpfPlane {
             let active = served.spec.backends.iter().filter(|backend| choice::takes_flows(backend));
             let mut lost = active.filter(|backend| self.place(frontend, backend).is_none());
             lost.next().map_or_else(
-                || "no task takes new flows".to_owned(),
-                |backend| format!("the fast path does not reach {}", backend.name),
+                || "no available tasks".to_owned(),
+                |backend| format!("the fast path cannot reach {}", backend.name),
             )
         })
     }

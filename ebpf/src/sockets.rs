@@ -27,7 +27,7 @@ use crate::{
 pub use cgroup::cgroup2_root;
 pub(crate) use links::attach;
 
-const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
+const NO_CGROUP: &str = "cgroup2 is not mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
 
 /// Returns true for a published UDP port. Virtual addresses do not count, because every service has one for UDP.
 pub(crate) fn needs_udp_hooks(frontend: &Frontend) -> bool {

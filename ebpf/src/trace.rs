@@ -137,7 +137,7 @@ impl Tracer {
     }
 
     pub(crate) fn set(&mut self, until: u64) -> Result<(), OpError> {
-        self.traced.set(0, self.filter.traced(until), 0).doing("set the filter of the trace")
+        self.traced.set(0, self.filter.traced(until), 0).doing("set the trace filter")
     }
 }
 

@@ -135,8 +135,8 @@ impl Listeners {
 
 fn object(key: &Key) -> String {
     match &key.0 {
-        Door::Network(network) => format!("DNS of network {network} on {}", key.1),
-        Door::Node => format!("DNS of this node on {}", key.1),
+        Door::Network(network) => format!("DNS for network {network} on {}", key.1),
+        Door::Node => format!("DNS for this node on {}", key.1),
     }
 }
 

@@ -47,7 +47,7 @@ impl EbpfPlane {
             )?
             else {
                 // A frontend without a name was only half written.
-                self.maps.frontends.remove(&key).doing("remove a frontend without a name")?;
+                self.maps.frontends.remove(&key).doing("remove an unnamed frontend")?;
                 continue;
             };
             self.free_frontends.mark(served.id);

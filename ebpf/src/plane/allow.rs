@@ -55,7 +55,7 @@ impl EbpfPlane {
         }
         let mut numbers = FIRST_LIST..;
         let free = numbers.find(|id| !self.lists.0.contains_key(id));
-        let id = free.ok_or_else(|| full("lists of clients"))?;
+        let id = free.ok_or_else(|| full("allow lists"))?;
         let new = entries(clients);
         if let Err(error) = self.add(id, &Entries::new(), &new) {
             let _ = self.remove_entries(id, &new, &Entries::new());
@@ -98,7 +98,7 @@ impl EbpfPlane {
     pub(super) fn read_lists(&mut self) -> Result<(), OpError> {
         let mut found: BTreeMap<u32, Entries> = BTreeMap::new();
         for entry in &self.maps.allowed {
-            let (key, value) = entry.doing("read the lists of clients")?;
+            let (key, value) = entry.doing("read the allow lists")?;
             let entries = found.entry(key.data().frontend).or_default();
             entries.extend(network_of(&key).map(|network| (network, value)));
         }
@@ -133,7 +133,7 @@ impl EbpfPlane {
             self.maps
                 .allowed
                 .insert(&key(id, *network), value, 0)
-                .doing(format_args!("add {network} to a list of clients"))?;
+                .doing(format_args!("add {network} to an allow list"))?;
         }
         Ok(())
     }
@@ -144,7 +144,7 @@ impl EbpfPlane {
         for (network, _) in others.into_iter().chain(refused) {
             match self.maps.allowed.remove(&key(id, *network)) {
                 Err(aya::maps::MapError::KeyNotFound) => {}
-                done => done.doing(format_args!("remove {network} from a list of clients"))?,
+                done => done.doing(format_args!("remove {network} from an allow list"))?,
             }
         }
         Ok(())

@@ -46,7 +46,7 @@ impl EbpfPlane {
             self.maps
                 .bans
                 .remove(&ban_key(prefix))
-                .doing(format_args!("lift the ban of {prefix}"))?;
+                .doing(format_args!("lift the ban on {prefix}"))?;
         }
         self.set_listed(written.as_ref().map(|it| it.listed()), bans.listed())?;
         self.bans = Some(Arc::clone(bans));

@@ -45,7 +45,7 @@ impl Caretaker {
             return Ok(None);
         }
         let hosts: Array<MapData, Host> = pins::map(&pin("host"))?;
-        let netns = syscall::netns_cookie().doing("read the cookie of the network namespace")?;
+        let netns = syscall::netns_cookie().doing("read the network namespace's cookie")?;
         if hosts.get(&0, 0).doing("read the settings")?.netns != netns {
             return Ok(None);
         }

@@ -54,7 +54,7 @@ impl EbpfPlane {
                 self.maps
                     .clients
                     .insert(key, Client { open, ..client }, 0)
-                    .doing("correct the flows of a client")?;
+                    .doing("correct a client's flow count")?;
             }
         }
         Ok(())
@@ -91,7 +91,7 @@ impl EbpfPlane {
         }
         let (count, period_s) = limits.rate.map_or((0, 0), |it| (it.count, it.period_s));
         let value = Limits { connections: limits.connections.unwrap_or(0), count, period_s };
-        self.maps.client_limits.insert(id, value, 0).doing("write the limits of clients")
+        self.maps.client_limits.insert(id, value, 0).doing("write the client limits")
     }
 
     pub(super) fn read_limits(&self, id: u32) -> ClientLimits {

@@ -55,7 +55,7 @@ impl EbpfPlane {
         &mut self,
         own: &BTreeSet<IpAddr>,
     ) -> Result<BTreeMap<IpAddr, IpAddr>, OpError> {
-        const WHAT: &str = "the addresses of the gate";
+        const WHAT: &str = "the gate's addresses";
         let ranges = self.node_config.gate.iter().flat_map(|gate| &gate.ranges);
         let mut free: BTreeSet<IpAddr> = ranges.flat_map(|range| range.iter().take(64)).collect();
         let known = read(&self.maps.gate_of, WHAT)?.into_iter();

@@ -99,7 +99,7 @@ impl EbpfPlane {
             || has_hold
             || !syns.is_empty()
             || self.replays.unconfirmed().next().is_some();
-        self.maps.held_counts.set(0, counts, 0).doing("write the numbers of held clients")
+        self.maps.held_counts.set(0, counts, 0).doing("write the held client counts")
     }
 
     fn fate(&self, served: &Served, tuple: &Tuple, syn: &HeldSyn, now: u64) -> Fate {
@@ -134,7 +134,7 @@ impl EbpfPlane {
             return Ok(());
         }
         let value = layout::Hold { until, ..known.unwrap_or_default() };
-        self.maps.holds.insert(id, value, 0).doing("write the end of a hold")
+        self.maps.holds.insert(id, value, 0).doing("write a hold's deadline")
     }
 
     /// Forgets the hold of a frontend that is removed, if it had one.

@@ -141,11 +141,11 @@ impl EbpfPlane {
         set(host.ways & bits | WAYS_DIFFER)?;
         let from =
             ways.from.iter().map(|(source, label)| (host_order(*source), host_order(*label)));
-        fill(&mut maps.labels, &from.collect(), "the labels of nodes")?;
+        fill(&mut maps.labels, &from.collect(), "the node labels")?;
         let to = ways.to.iter().map(|(label, (local, remote))| {
             (host_order(*label), Way { local: host_order(*local), remote: host_order(*remote) })
         });
-        fill(&mut maps.ways, &to.collect(), "the ways to nodes")?;
+        fill(&mut maps.ways, &to.collect(), "the paths to other nodes")?;
         set(bits)
     }
 

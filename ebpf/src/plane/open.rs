@@ -98,7 +98,7 @@ impl EbpfPlane {
     /// Opens the fast path with the given sizes of some maps.
     pub(super) fn open_with(pins: &Path, sizes: &[(&'static str, u32)]) -> Result<Self, EbpfError> {
         let pins = pins.join(ABI);
-        let netns = syscall::netns_cookie().doing("read the cookie of the network namespace")?;
+        let netns = syscall::netns_cookie().doing("read the network namespace's cookie")?;
         let mut host = Host::default();
         if pins.join("host").exists() {
             host = pins::map::<Array<_, _>>(&pins.join("host"))?
@@ -206,7 +206,7 @@ impl EbpfPlane {
 
     /// Writes the present step of the handover (`HANDOVER_*`).
     pub(super) fn write_handover(&mut self, handover: u32) -> Result<(), OpError> {
-        let doing = "change the step of the handover";
+        let doing = "set the handover step";
         let host = self.maps.host.get(&0, 0).doing(doing)?;
         self.maps.host.set(0, Host { handover, ..host }, 0).doing(doing)
     }

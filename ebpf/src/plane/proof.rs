@@ -92,7 +92,7 @@ impl EbpfPlane {
             self.node_config.peers.values().chain([&own]).map(|ip| host_order(*ip)).collect();
         // The last proof stays, whichever node gave it.
         for gone in proven.keys().skip(1).filter(|node| !members.contains(node)) {
-            self.maps.proven.remove(gone).doing("forget the proof of a node")?;
+            self.maps.proven.remove(gone).doing("remove a node's proof")?;
         }
         let since = |id: &NodeId| self.proofs.waiting.get(id).copied().unwrap_or_else(Instant::now);
         let waiting: BTreeMap<_, _> = peers.keys().map(|id| (*id, since(id))).collect();

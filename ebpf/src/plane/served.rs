@@ -183,7 +183,7 @@ impl EbpfPlane {
                 generation,
                 slots = served.choice.slots.len(),
                 left_to_relay = ?served.beyond_reach,
-                "fast path's maps were updated"
+                "updated the fast path's maps"
             );
         }
         Ok(served)

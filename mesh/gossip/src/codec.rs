@@ -20,7 +20,7 @@ pub(crate) enum DecodeError {
     #[error("the message is truncated")]
     Truncated,
     /// The message continues after its last value.
-    #[error("the message has extra bytes at its end")]
+    #[error("the message has trailing bytes")]
     Trailing,
     /// A kind, state or family that this version does not know.
     #[error("unknown {what} {value}")]

@@ -54,7 +54,7 @@ pub(crate) use streams::{Visit, ask, visit};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The address cannot be bound.
-    #[error("cannot bind {addr}; free the port, or give another address to listen on")]
+    #[error("cannot bind {addr}; free the port, or choose another listen address")]
     Bind {
         /// The address.
         addr: SocketAddr,
@@ -65,7 +65,7 @@ pub enum StartError {
     #[error("other nodes cannot reach {0}; advertise one of this node's addresses")]
     Advertise(IpAddr),
     /// The kernel gave no random bytes.
-    #[error("the kernel gave no random bytes")]
+    #[error("cannot get random bytes from the kernel")]
     Random(#[source] io::Error),
 }
 
@@ -354,7 +354,7 @@ impl Driver {
             let at = tunnel.own.map(|ip| SocketAddr::new(ip, self.core.me().addr.port()));
             let bound = at.map(sockets::listen_ahead).transpose();
             self.tunnel_tcp = bound.unwrap_or_else(|error| {
-                tracing::warn!(%error, "cannot listen in the tunnel; behind NAT, this node gets no questions");
+                tracing::warn!(%error, "cannot listen on the tunnel; if this node is behind NAT, it cannot receive requests from other nodes");
                 None
             });
         }
@@ -377,9 +377,7 @@ impl Driver {
             DatagramError::Version(version) => {
                 drops.version += 1;
                 self.warn_once(from, "version", || {
-                    format!(
-                        "it uses version {version} of the protocol, but this node uses version 1"
-                    )
+                    format!("it uses protocol version {version}, but this node uses version 1")
                 });
             }
             DatagramError::UnknownKey(id) => {

@@ -56,10 +56,10 @@ pub enum Rejection {
     #[error("its key is empty or begins with a zero byte")]
     Reserved,
     /// The key is too long.
-    #[error("its key has {0} bytes, more than {MAX_KEY}")]
+    #[error("its key is {0} bytes long, over the limit of {MAX_KEY}")]
     Key(usize),
     /// The value is too long.
-    #[error("its value has {0} bytes, more than {MAX_VALUE}")]
+    #[error("its value is {0} bytes long, over the limit of {MAX_VALUE}")]
     Value(usize),
     /// There are too many records.
     #[error("there are more than {0} records")]

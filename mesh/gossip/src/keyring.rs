@@ -126,7 +126,7 @@ pub enum KeyError {
     #[error("{}", all_zeros())]
     Zero,
     /// The text is not a key id.
-    #[error("not a key id; give the 8 hexadecimal digits that the list of keys shows")]
+    #[error("not a key id; use the 8 hexadecimal digits shown in the key list")]
     Id,
     /// A line of a key file is wrong.
     #[error("line {line}")]
@@ -152,7 +152,7 @@ pub enum KeyError {
     #[error("key {0} is the primary; make another key the primary first")]
     Primary(KeyId),
     /// The node runs without keys.
-    #[error("this node runs without keys; give it a key file and start it again")]
+    #[error("this node is running without keys; give it a key file and restart it")]
     Insecure,
     /// The node has an identity instead of keys.
     #[error(
@@ -161,7 +161,7 @@ pub enum KeyError {
     Identities,
     /// The file cannot be replaced.
     #[error(
-        "nothing was changed, because the key file {} cannot be replaced. Under the systemd unit it must be in /etc/portolan. A Docker secret never changes: create a new one, and update the service (docs/security.md has the steps)", path.display()
+        "nothing was changed, because the key file {} cannot be replaced. Under the systemd unit it must be in /etc/portolan. Docker secrets are immutable: create a new one and update the service (docs/security.md has the steps)", path.display()
     )]
     ReadOnly {
         /// The file.
@@ -178,10 +178,10 @@ pub enum KeyError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The kernel gave no random bytes.
-    #[error("the kernel gave no random bytes")]
+    #[error("cannot get random bytes from the kernel")]
     Random(#[source] io::Error),
     /// The driver has ended.
-    #[error("gossip has ended")]
+    #[error("gossip has stopped")]
     Ended,
 }
 
@@ -205,23 +205,26 @@ impl KeyError {
 fn bad_format() -> Mistake {
     Mistake::new(
         "not a key",
-        "give 32 bytes as 44 characters of base64 or 64 of hexadecimal, or make one with `portolan keygen`",
+        "use 32 bytes written as 44 base64 or 64 hexadecimal characters, or generate one with `portolan keygen`",
     )
 }
 
 fn all_zeros() -> Mistake {
-    Mistake::new("the key is all zeros", "make one with `portolan keygen`")
+    Mistake::new("the key is all zeros", "generate one with `portolan keygen`")
 }
 
 fn no_key() -> Mistake {
     Mistake::new(
         "the file contains no key",
-        "write one per line, the primary first, or make one with `portolan keygen`",
+        "write one per line, the primary first, or generate one with `portolan keygen`",
     )
 }
 
 fn ring_full() -> Mistake {
-    Mistake::new(format!("the ring holds {MAX_KEYS} keys"), "remove one that no node uses any more")
+    Mistake::new(
+        format!("the ring already has {MAX_KEYS} keys"),
+        "remove one that no node uses any more",
+    )
 }
 
 /// The keys of a node, the primary first.

@@ -44,7 +44,7 @@ pub fn apply(script: &str) -> Result<(), Error> {
         // The release 0.2 may have written the tables with a later version. No `nft` that crashes can delete them.
         Err(error) if is_crash(&error) => {
             for table in own_harmful_tables().ok_or(error)? {
-                tracing::info!("replacing the nftables table {table}, on which nft crashes");
+                tracing::info!("replacing the nftables table {table}, which crashes nft");
                 netlink::delete(&table)
                     .map_err(|error| Error::Other(format!("cannot delete {table}: {error}")))?;
             }
@@ -140,7 +140,7 @@ fn explain(mut error: Error) -> Error {
         };
         let tables = tables.join(", ");
         *detail = format!(
-            "versions before 1.1.2 crash on the sets that a later one has written into the table {tables}; {remedy}"
+            "versions before 1.1.2 crash on the sets that a later version wrote to the table {tables}; {remedy}"
         );
     }
     error

@@ -33,10 +33,10 @@ pub enum Error {
     #[error("{0} is not installed")]
     Missing(String),
     /// The program with this name has used up its time, and was killed.
-    #[error("{0} does not answer")]
+    #[error("{0} is not responding")]
     Hung(String),
     /// The program has exited with another code than 0, or a signal has ended it.
-    #[error("{program} has failed ({status}){}{detail}", if detail.is_empty() { "" } else { ": " })]
+    #[error("{program} failed ({status}){}{detail}", if detail.is_empty() { "" } else { ": " })]
     Failed {
         /// The name of the program.
         program: String,
@@ -123,8 +123,8 @@ mod tests {
     #[test]
     fn an_error_names_the_exit_code_or_the_signal() {
         let error = |script| run("sh", &["-c", script], "").unwrap_err().to_string();
-        assert_eq!(error("echo no >&2; exit 3"), "sh has failed (exit status: 3): no");
-        assert_eq!(error("kill -KILL $$"), "sh has failed (signal: 9 (SIGKILL))");
+        assert_eq!(error("echo no >&2; exit 3"), "sh failed (exit status: 3): no");
+        assert_eq!(error("kill -KILL $$"), "sh failed (signal: 9 (SIGKILL))");
         let missing = run("portolan-no-such-program", &[], "").unwrap_err();
         assert_eq!(missing.to_string(), "portolan-no-such-program is not installed");
     }

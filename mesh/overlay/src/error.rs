@@ -52,15 +52,15 @@ pub enum OverlayError {
     #[error("cannot program the task's address translation")]
     Translation(#[source] portolan_netfilter::Error),
     /// A link of a task has a traffic shaper that leaves no room for the overlay's filter.
-    #[error("link {0} of the task has the qdisc ingress, and Portolan needs clsact")]
+    #[error("the task's link {0} has an ingress qdisc, but Portolan needs clsact")]
     IngressQdisc(String),
     /// The program `nft` is not installed. Nothing has changed.
     #[error(
-        "nft is not installed, and only its rules keep networks apart from each other and from the node: install the package nftables"
+        "nft is not installed, but it is needed to isolate networks from each other and from the node: install the nftables package"
     )]
     NoNft,
     /// The namespace never existed or is gone. Nothing has changed.
-    #[error("task {task}: there is no network namespace {namespace}")]
+    #[error("task {task}: network namespace {namespace} does not exist")]
     NoNamespace {
         /// The task to be attached.
         task: TaskId,
@@ -77,7 +77,7 @@ pub enum OverlayError {
     )]
     OwnNamespace(TaskId),
     /// The request names a network twice. Nothing has changed.
-    #[error("task {task}: network {network} is given twice")]
+    #[error("task {task}: network {network} is listed twice")]
     NetworkTwice {
         /// The task to be attached.
         task: TaskId,
@@ -86,7 +86,7 @@ pub enum OverlayError {
     },
     /// The kernel has no VXLAN links. Nothing has changed.
     #[error(
-        "this kernel has no VXLAN links; the overlay needs Linux 5.10 or later with CONFIG_VXLAN"
+        "this kernel does not support VXLAN; the overlay needs Linux 5.10 or later with CONFIG_VXLAN"
     )]
     NoVxlan(#[source] NetlinkError),
     /// The VXLAN link could not be set up because its UDP port is in use. The link exists, but is down.
@@ -111,7 +111,7 @@ pub enum OverlayError {
     )]
     TunnelPortInUse(u16),
     /// The kernel gave no random bytes for a key.
-    #[error("the kernel gave no random bytes")]
+    #[error("cannot get random bytes from the kernel")]
     Random(#[source] io::Error),
     /// A slice contains an address that the node needs outside the overlay. The node routes the rest of the network,
     /// but not this slice.

@@ -62,10 +62,12 @@ pub struct AddressLink {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Misfit {
     /// No link with a signal fits.
-    #[error("no working link has its subnet")]
+    #[error("no active interface is on its subnet")]
     NoLink,
     /// Another program has given the address to the node.
-    #[error("link {0} has it already; choose a free address, or stop the program that added it")]
+    #[error(
+        "interface {0} already has it; choose a free address, or stop the program that added it"
+    )]
     Own(String),
     /// The address is the first or last one of its subnet.
     #[error("it is the network or broadcast address of {0}; choose one in between")]
@@ -75,12 +77,12 @@ pub enum Misfit {
     Gateway,
     /// All nodes would answer ARP for a routed address.
     #[error(
-        "it is in the subnet of link {0}; use mode arp, or an address that only routes lead to"
+        "it is in the subnet of interface {0}; use mode arp, or an address that is reachable only by routing"
     )]
     OnLink(String),
     /// The kernel would not answer for the address. Other nodes may be able to hold it.
     #[error(
-        "link {0} has arp_ignore=2 and no address in its subnet; give the link one, or set net.ipv4.conf.all.arp_ignore and that of the link to 1"
+        "interface {0} has arp_ignore=2 and no address in its subnet; give the interface one, or set net.ipv4.conf.all.arp_ignore and the interface's arp_ignore to 1"
     )]
     StrictArp(String),
 }

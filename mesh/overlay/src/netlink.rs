@@ -102,7 +102,7 @@ pub enum NetlinkError {
     #[error("the netlink socket failed")]
     Socket(#[from] io::Error),
     /// The answer is invalid. The kernel may have carried out the request.
-    #[error("the kernel's answer cannot be read: {0}")]
+    #[error("cannot parse the kernel's reply: {0}")]
     Answer(String),
 }
 

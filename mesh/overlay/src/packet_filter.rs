@@ -309,17 +309,17 @@ impl PacketFilter {
             self.exceptions.refusals().iter().partition(|(chain, _)| is_locked(chain));
         let lock = (!locked.is_empty()).then(|| {
             format!(
-                "firewalld drops the packets of tasks, and has locked its table against Portolan's exceptions: run `{UNLOCK_FIREWALLD}`"
+                "firewalld drops task traffic and has locked its table against Portolan's exceptions: run `{UNLOCK_FIREWALLD}`"
             )
         });
         let blocking_chains = others.into_iter().map(|(chain, error)| {
             format!(
-                "the firewall's chain {chain} drops packets of tasks, and cannot be changed ({error}): accept the packets of the links ptbr+ and ptvx"
+                "the firewall's chain {chain} drops task traffic and cannot be changed ({error}): accept traffic on the interfaces ptbr+ and ptvx"
             )
         });
         let no_tproxy = self.no_tproxy.iter().map(|error| {
             format!(
-                "virtual addresses do not work where the relay serves them, because the kernel refuses TPROXY: {error}; install the kernel module nft_tproxy, and restart the agent"
+                "virtual addresses do not work where the relay serves them, because the kernel refuses TPROXY: {error}; install the kernel module nft_tproxy and restart the agent"
             )
         });
         lock.into_iter().chain(blocking_chains).chain(no_tproxy).chain(self.sender_filter.problem())

@@ -128,7 +128,7 @@ pub(crate) fn no_ipv6() -> Option<String> {
     let opened = open(path.clone()).or_else(|error| open(writable_path(&path)).map_err(|_| error));
     opened.err().map(|error| match error.kind() {
         io::ErrorKind::NotFound => "this kernel has no IPv6".to_owned(),
-        _ => format!("/proc/sys/net cannot be written: {error}"),
+        _ => format!("cannot write to /proc/sys/net: {error}"),
     })
 }
 

@@ -222,7 +222,7 @@ pub(crate) fn compare(present: &[Link], tunnel: &Tunnel) -> Result<Vec<String>, 
     let wrong = ends
         .filter(|(key, end)| peers.remove(key).is_none_or(|peer| peer.addresses != end.sources()));
     let mut differences: Vec<String> =
-        wrong.map(|(_, end)| format!("link {TUNNEL} lacks the peer {}", end.address)).collect();
+        wrong.map(|(_, end)| format!("link {TUNNEL} is missing peer {}", end.address)).collect();
     differences.extend(peers.values().map(|_| format!("link {TUNNEL} has an unknown peer")));
     Ok(differences)
 }

@@ -43,7 +43,9 @@ pub struct Unavailable(pub String);
 #[derive(Debug, thiserror::Error)]
 pub enum OpError {
     /// Another process on this node holds the port.
-    #[error("port {port} is held by another process on this node; stop it or publish another port")]
+    #[error(
+        "port {port} is in use by another process on this node; stop it or publish another port"
+    )]
     PortInUse {
         /// The port and protocol: `8080/tcp`.
         port: String,
@@ -60,7 +62,7 @@ pub enum OpError {
     },
     /// The plane serves as many ports as it can.
     #[error(
-        "this node serves {most} ports, the most that its limit of open files allows; {remedy}, or publish fewer ports", remedy = Remedy::RaiseFileLimit
+        "this node serves {most} ports, the most that its open file limit allows; {remedy}, or publish fewer ports", remedy = Remedy::RaiseFileLimit
     )]
     TooManyPorts {
         /// The maximum number of ports.

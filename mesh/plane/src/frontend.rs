@@ -201,7 +201,7 @@ impl FrontendSpec {
     pub fn needs_relay(&self) -> Option<&'static str> {
         let is_ipv6 = matches!(self.frontend.address, FrontendAddress::Ip(IpAddr::V6(_)));
         if self.policy.plane == PlaneChoice::Relay {
-            Some("its service asks for the relay")
+            Some("its service is set to use the relay")
         } else if self.policy.proxy_protocol.is_some() {
             Some("it uses the PROXY protocol")
         } else if self.backends.iter().any(|backend| backend.ip.is_ipv6()) {

@@ -138,7 +138,7 @@ impl FrontendStatus {
         let clients = if family == Family::V4 { "clients" } else { "IPv6 clients" };
         let rules = listed(&verdict.deciding);
         Some(format!(
-            "all {clients} that may match {rules} are refused, because the relay serves them and its packets do not pass that chain"
+            "all {clients} that may match {rules} are refused, because the relay serves them and its packets do not pass through that chain"
         ))
     }
 
@@ -176,7 +176,7 @@ impl Limits {
         let rules = listed(deciding);
         Some(match self.undecided {
             _ if self.gates_all(spec.has_ipv6_backends()) => {
-                format!("clients that may match {rules} take the gate")
+                format!("clients that may match {rules} use the gate")
             }
             Some(Server::Docker) => format!("Docker serves the clients that may match {rules}"),
             Some(Server::Plane(_)) => {
@@ -249,7 +249,7 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
             (is_shut && behind != Server::Docker).then(|| {
                 let command = self.firewall().opener(frontend.protocol, frontend.port);
                 format!(
-                    "the default policy of the node's firewall blocks clients of the relay; to let them in: {command}"
+                    "the node's default firewall policy blocks relayed clients; to let them in: {command}"
                 )
             })
         });

@@ -271,7 +271,7 @@ impl<R: DataPlane, F: DataPlane> Planes<R, F> {
     /// Returns the reason why the fast path does not get a frontend, or `None` if it does.
     pub(crate) fn reason_for_relay(&self, spec: &FrontendSpec) -> Option<String> {
         if spec.policy.plane == PlaneChoice::Relay {
-            return Some("the service asks for the relay".to_owned());
+            return Some("the service is set to use the relay".to_owned());
         }
         // If the relay does not serve the frontend at all, another process may hold the port.
         self.relay

@@ -197,7 +197,7 @@ impl Relay {
         let ended =
             self.engine.runtime.block_on(async { timeout(END_WAIT, served.tasks.wait()).await });
         if ended.is_err() {
-            tracing::warn!(frontend = %served.frontend, "tasks of a removed frontend are slow to end");
+            tracing::warn!(frontend = %served.frontend, "tasks of a removed frontend are slow to stop");
         }
     }
 }

@@ -78,7 +78,7 @@ pub(crate) async fn accept(
             },
             Err(error) if is_exhaustion(&error) => {
                 if warned_at.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
-                    tracing::warn!(%error, "cannot accept connections for now; raise the limit of open files");
+                    tracing::warn!(%error, "cannot accept connections right now; raise the open file limit");
                     warned_at = Some(now);
                 }
                 sleep(EXHAUSTED_WAIT).await;

@@ -171,7 +171,7 @@ pub(crate) fn get_part(buf: &mut impl Buf) -> Result<Part> {
         changes.push(change);
     }
     if contig < base {
-        return Err(DecodeError::Invalid { what: "range of a log" });
+        return Err(DecodeError::Invalid { what: "log range" });
     }
     Ok(Part { owner, boot, base, contig, floor, changes })
 }

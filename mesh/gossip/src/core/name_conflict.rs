@@ -158,7 +158,7 @@ impl Core {
         let boot = boot.saturating_add(1);
         tracing::warn!(
             boot,
-            "other members know a higher boot number of this node, because the number was lost or the clock went back; using an even higher one"
+            "other members have seen a higher boot number for this node, because the number was lost or the clock went back; using an even higher one"
         );
         self.outputs.push(Output::Boot(boot));
         self.table.reboot(boot, now);

@@ -95,7 +95,7 @@ impl Core {
             return;
         }
         if !self.synced && now >= self.timing.join && !self.name_conflict.is_refused() {
-            tracing::info!("no seed has answered yet; starting without them, and trying again");
+            tracing::info!("no seed has answered yet; starting without them and retrying");
             self.set_synced(now);
         }
         let alone = self.membership.peers().is_empty();

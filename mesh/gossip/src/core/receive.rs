@@ -104,7 +104,7 @@ impl Core {
     /// Counts data that exceeds a limit, and logs the first case.
     pub(super) fn count_over_limit(&mut self, owner: NodeId) {
         if self.stats.drops.limit == 0 {
-            tracing::warn!(%owner, "there are more members, owners or records than the limits allow; the rest is dropped and counted");
+            tracing::warn!(%owner, "there are more members, owners or records than the limits allow; the excess is dropped and counted");
         }
         self.stats.drops.limit += 1;
     }

@@ -76,7 +76,7 @@ fn a_key_file_that_cannot_be_replaced_is_named_with_the_remedy() {
     let mut refused = || {
         let error = ring.install(Key::generate().unwrap()).unwrap_err();
         assert!(matches!(&error, KeyError::ReadOnly { path: named, .. } if *named == path));
-        assert!(error.to_string().contains("A Docker secret never changes"), "{error}");
+        assert!(error.to_string().contains("Docker secrets are immutable"), "{error}");
         assert_eq!(ring.list(), before);
     };
     // No file can be created next to the key file, as in a read-only directory.

@@ -79,7 +79,7 @@ fn trial() -> MutexGuard<'static, Option<Trial>> {
 
 /// Checks that the program starts, prints JSON, and is recent enough.
 fn try_out(usr: &Path, program: &Path) -> Result<(), String> {
-    let mut command = loading(usr, program).ok_or("the node's /usr has no loader of glibc")?;
+    let mut command = loading(usr, program).ok_or("the node's /usr has no glibc loader")?;
     let printed = run_command("nft", command.args(["-j", "-v"]), "", Limit::Usual);
     let printed = printed.map_err(|error| error.to_string())?;
     if is_recent(&printed) { Ok(()) } else { Err(format!("{} is too old", printed.trim())) }

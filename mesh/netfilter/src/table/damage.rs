@@ -114,11 +114,11 @@ fn has_elements(table: &str, set: &str, desired: &[&str]) -> io::Result<bool> {
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Removed => f.write_str("another program has removed it"),
-            Self::Redefined => f.write_str("another program has defined it anew"),
-            Self::Chain(name) => write!(f, "another program has changed its chain {name}"),
-            Self::Set(name) => write!(f, "another program has changed its set {name}"),
-            Self::Unfinished => f.write_str("nft has not finished its last change"),
+            Self::Removed => f.write_str("another program removed it"),
+            Self::Redefined => f.write_str("another program redefined it"),
+            Self::Chain(name) => write!(f, "another program changed its chain {name}"),
+            Self::Set(name) => write!(f, "another program changed its set {name}"),
+            Self::Unfinished => f.write_str("nft did not finish its last change"),
         }
     }
 }

@@ -38,7 +38,7 @@ impl Namespace {
         };
         thread::scope(|scope| {
             let ended = thread::Builder::new().spawn_scoped(scope, inside)?.join();
-            ended.unwrap_or_else(|_| Err(io::Error::other("the thread inside it has panicked")))
+            ended.unwrap_or_else(|_| Err(io::Error::other("the thread inside it panicked")))
         })
     }
 }

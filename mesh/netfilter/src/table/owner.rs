@@ -106,7 +106,7 @@ impl Owner {
             }
             done
         });
-        done?.ok_or_else(|| Error::Other("the network namespace has ended".to_owned()))
+        done?.ok_or_else(|| Error::Other("the network namespace no longer exists".to_owned()))
     }
 
     pub(super) fn has_script(&self, script: &str) -> bool {
@@ -279,7 +279,7 @@ impl Owner {
             } else {
                 "removed"
             };
-            let notice = format!("has {verb} {}, because {damage}", self.name());
+            let notice = format!("{verb} {} because {damage}", self.name());
             tracing::warn!("the agent {notice}");
             let mut notices = lock(&self.notices);
             notices.push(notice);
@@ -333,7 +333,7 @@ impl Owner {
     fn set_failure(&self, failure: Option<String>) {
         let mut known = lock(&self.failure);
         if let (None, Some(failure)) = (&*known, &failure) {
-            tracing::warn!("{failure}; trying again");
+            tracing::warn!("{failure}; retrying");
         }
         *known = failure;
     }
@@ -349,11 +349,11 @@ impl Owner {
     }
 
     fn out_of_force(&self, damage: &Damage) -> String {
-        format!("{} is not in force, because {damage}", self.name())
+        format!("{} is not enforced because {damage}", self.name())
     }
 
     fn unknown(&self, error: &Error) -> String {
-        format!("{} may not be in force: {error}", self.name())
+        format!("{} may not be enforced: {error}", self.name())
     }
 }
 

@@ -66,7 +66,7 @@ impl Reading {
     /// Returns the reasons why some rules are not known, worded for the user.
     pub fn problems(&self) -> impl Iterator<Item = String> {
         self.errors.values().map(|error| format!(
-            "cannot read the rules of the node's firewall, so published ports may be open although a rule closes them: {error}"
+            "cannot read the node's firewall rules, so published ports may be open even if a rule closes them: {error}"
         ))
     }
 
@@ -156,7 +156,7 @@ impl Reading {
             let add = if is_terse { Rules::add_terse_nft } else { Rules::add_nft };
             if let Err(error) = add(&mut self.rules, output) {
                 self.errors
-                    .insert(NFT, Error::Other(format!("nft has printed wrong JSON: {error}")));
+                    .insert(NFT, Error::Other(format!("nft returned invalid JSON: {error}")));
             }
         }
         self

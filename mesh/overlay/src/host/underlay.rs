@@ -53,7 +53,7 @@ impl Underlay {
             Some(mtu)
         } else {
             problems.push(format!(
-                "no link has the advertised address {}: VXLAN packets cannot be sent from it, and the \
+                "no interface has the advertised address {}: VXLAN packets cannot be sent from it, and the \
                  overlay's MTU is a guess",
                 config.underlay
             ));
@@ -105,7 +105,7 @@ fn mtu(underlay: &Link, address: IpAddr) -> (u32, Option<String>) {
     let fits = underlay.mtu.saturating_sub(overhead);
     let problem = (fits < MIN_MTU).then(|| {
         format!(
-            "link {} has an MTU of {}, of which VXLAN takes {overhead}: the overlay needs at least {}, so its larger packets are sent in fragments",
+            "interface {} has an MTU of {}, and VXLAN's overhead is {overhead}: the overlay needs at least {}, so its larger packets are fragmented",
             underlay.name,
             underlay.mtu,
             MIN_MTU + overhead

@@ -67,7 +67,8 @@ impl WireGuard {
         let mut device = Device::default();
         for part in parts {
             // The parser's error may quote the message.
-            let part = part.map_err(|_| NetlinkError::Answer("a part is malformed".into()))?;
+            let part =
+                part.map_err(|_| NetlinkError::Answer("an attribute is malformed".into()))?;
             for attribute in part.payload.attributes {
                 match attribute {
                     Attribute::PublicKey(key) => device.key = Some(key),

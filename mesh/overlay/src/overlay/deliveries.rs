@@ -83,7 +83,9 @@ impl Deliveries {
         self.followed.iter().filter_map(|(id, followed)| {
             let (count, error) = followed.failures.as_ref()?;
             (*count >= FAILURES_UNTIL_PROBLEM).then(|| {
-                format!("task {id} may lose clients, because its container's network has changed: {error}")
+                format!(
+                    "task {id} may lose clients because its container's network changed: {error}"
+                )
             })
         })
     }

@@ -95,7 +95,7 @@ impl SenderFilter {
     pub(super) fn problem(&self) -> Option<String> {
         let error = self.failure.as_ref()?;
         Some(format!(
-            "tasks of this node can send packets with other tasks' addresses, because the kernel refuses a tc filter: {error}; install the kernel modules sch_ingress and cls_bpf"
+            "tasks on this node can send packets from other tasks' addresses, because the kernel refuses a tc filter: {error}; install the kernel modules sch_ingress and cls_bpf"
         ))
     }
 

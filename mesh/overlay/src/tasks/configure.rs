@@ -70,16 +70,14 @@ pub(crate) fn bring_up(
     if peer.mtu != mtu {
         inside
             .set_mtu(peer.index, mtu)
-            .doing("set", || format!("MTU of link {} of the task", peer.name))?;
+            .doing("set", || format!("MTU of the task's link {}", peer.name))?;
     }
     ipv6::allow(netns, inside, peer, endpoint)?;
     let loopback = links.iter().find(|link| link.name == LOOPBACK);
     for link in loopback.into_iter().chain([peer]).filter(|link| !link.up) {
-        inside
-            .set_up(link.index)
-            .doing("bring up", || format!("link {} of the task", link.name))?;
+        inside.set_up(link.index).doing("bring up", || format!("the task's link {}", link.name))?;
     }
-    inside.settle(peer.index).doing("settle", || format!("link {} of the task", peer.name))?;
+    inside.settle(peer.index).doing("settle", || format!("the task's link {}", peer.name))?;
     Ok(peer.clone())
 }
 
@@ -96,7 +94,7 @@ pub(crate) fn list_address(
     if !addresses.contains(&address) {
         inside
             .add_address(&address)
-            .doing("add", || format!("address {} of the task", address.ip))?;
+            .doing("add", || format!("the task's address {}", address.ip))?;
     }
     routes::add(inside, peer.index, endpoint, known)
 }
@@ -220,7 +218,7 @@ pub(crate) fn set_mtu(alias: &Alias, mtu: u32) -> Result<bool, OverlayError> {
     if link.mtu != mtu {
         inside
             .set_mtu(link.index, mtu)
-            .doing("set", || format!("MTU of link {} of the task", link.name))?;
+            .doing("set", || format!("MTU of the task's link {}", link.name))?;
     }
     Ok(true)
 }
@@ -249,7 +247,7 @@ fn set_routes(inside: &mut Netlink, family: Family, wanted: &[Route]) -> Result<
     for route in wanted.iter().filter(|route| !routes.contains(route)) {
         inside
             .set_route(route)
-            .doing("set", || format!("route {} of the task", route.destination))?;
+            .doing("set", || format!("the task's route {}", route.destination))?;
     }
     Ok(())
 }
@@ -301,11 +299,11 @@ fn set_rules(
         if !wanted.contains(rule) {
             inside
                 .remove_rule(rule)
-                .doing("remove", || format!("rule {} of the task", rule.selector))?;
+                .doing("remove", || format!("the task's rule {}", rule.selector))?;
         }
     }
     for rule in wanted.iter().filter(|rule| !there.contains(rule)) {
-        inside.add_rule(rule).doing("add", || format!("rule {} of the task", rule.selector))?;
+        inside.add_rule(rule).doing("add", || format!("the task's rule {}", rule.selector))?;
     }
     Ok(())
 }

@@ -137,7 +137,7 @@ impl Delivery {
             let forgotten = end.netns.run(|| forget_udp_flows(|server| server.ip() == old));
             forgotten
                 .map_err(NetlinkError::from)
-                .doing("remove", || "UDP flows of the task".into())?;
+                .doing("remove", || "the task's UDP flows".into())?;
         }
         self.engine = Some(engine);
         Ok(true)
@@ -173,7 +173,7 @@ pub(crate) fn ensure(
             let mut reason = with_causes(&error);
             reason.truncate(reason.floor_char_boundary(MAX_REASON));
             let noted = inside.set_alias(end.link.index, &format!("{REFUSED}{reason}"));
-            noted.doing("set", || format!("alias of link {} of the task", end.link.name))?;
+            noted.doing("set", || format!("alias of the task's link {}", end.link.name))?;
             Outcome::Refused(reason)
         }
         Err(error) => return Err(error),
@@ -198,7 +198,7 @@ pub(crate) fn remove(
 /// Takes the address off the task's end. An agent of 0.6 lists it there after a rollback.
 fn unlist(inside: &mut Netlink, listed: Option<&Address>) -> Result<(), OverlayError> {
     let Some(address) = listed else { return Ok(()) };
-    inside.remove_address(address).doing("remove", || format!("address {} of the task", address.ip))
+    inside.remove_address(address).doing("remove", || format!("the task's address {}", address.ip))
 }
 
 /// Returns true if another attempt would fail too. If a task has had the delivery, the kernel is known to support it.

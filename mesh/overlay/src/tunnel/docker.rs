@@ -44,7 +44,7 @@ impl DockerRoutes {
             let routed = netlink.set_sized_routes(RouteTable::Node, &routes, is_complete);
             netlink.set_docker_rule(port, is_complete).and(routed)
         };
-        set().doing("set", || "the routes of Docker's packets".into())?;
+        set().doing("set", || "the routes for Docker's traffic".into())?;
         self.are_absent = ways.is_none() && is_complete;
         Ok(())
     }
@@ -60,8 +60,9 @@ pub(crate) fn compare(
         Ok(netlink.sized_routes(RouteTable::Node)? == routes
             && netlink.docker_rules()? == port.as_slice())
     };
-    let is_same = is_same().doing("list", || "the routes of Docker's packets".into())?;
-    Ok((!is_same).then(|| format!("the routes of Docker's packets into link {TUNNEL} differ")))
+    let is_same = is_same().doing("list", || "the routes for Docker's traffic".into())?;
+    Ok((!is_same)
+        .then(|| format!("the routes that send Docker's traffic into link {TUNNEL} were changed")))
 }
 
 /// Returns the routes, and the port of the rule if they need one.

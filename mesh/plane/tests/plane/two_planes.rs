@@ -103,7 +103,7 @@ fn the_fast_plane_gets_all_but_services_that_ask_for_the_relay() {
     let status = planes.frontends();
     assert_eq!(status[&at(80)].server, FAST);
     assert_eq!((status[&at(81)].server, status[&at(81)].problem.as_ref()), (RELAY, None));
-    assert_eq!(status[&at(81)].reason().unwrap(), "the service asks for the relay");
+    assert_eq!(status[&at(81)].reason().unwrap(), "the service is set to use the relay");
     // If the declaration changes, the fast path loses the frontend once its flows have ended.
     fast.unsupported.borrow_mut().insert(at(80));
     fast.has_flows.replace(true);

@@ -46,7 +46,7 @@ impl Relay {
             }
         };
         if self.engine.runtime.block_on(async { timeout(REST_WAIT, at_rest).await }).is_err() {
-            tracing::warn!("some connections were too slow for the handover, and end");
+            tracing::warn!("some connections were not handed over in time and will be closed");
         }
         let mut handover = lock(&self.engine.parking).take().unwrap_or_default();
         if let [tcp, udp] = park(std::mem::take(&mut self.vips.listeners), &mut handover)[..] {

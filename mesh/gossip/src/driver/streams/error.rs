@@ -23,11 +23,11 @@ pub enum StreamError {
     Refused,
     /// The peer refuses the shared key.
     #[error(
-        "its cluster has replaced the shared key by identities, so this node needs an admission"
+        "its cluster has replaced the shared key with identities, so this node needs an admission"
     )]
     NeedsIdentity,
     /// The peer offers the shared key, which no longer counts. Each new node of a Swarm begins so.
-    #[error("it has only the shared key, and needs an admission")]
+    #[error("it has only the shared key and needs an admission")]
     SharedKey,
     /// The peer has only a shared key.
     #[error("its agent has no identity")]
@@ -42,7 +42,7 @@ pub enum StreamError {
     #[error("its messages are damaged, forged, or from another cluster")]
     Decrypt,
     /// The peer has another version of the protocol.
-    #[error("it uses version {0} of the protocol")]
+    #[error("it uses protocol version {0}")]
     Version(u8),
     /// A message is longer than allowed.
     #[error("its message is too long")]
@@ -54,7 +54,7 @@ pub enum StreamError {
     #[error("it took too long")]
     Stalled,
     /// The peer closed the stream early.
-    #[error("it closed the connection before it answered")]
+    #[error("it closed the connection without answering")]
     Closed,
     /// The connection failed.
     #[error(transparent)]
@@ -64,7 +64,9 @@ pub enum StreamError {
 impl From<snow::Error> for StreamError {
     fn from(error: snow::Error) -> Self {
         match error {
-            snow::Error::Rng => Self::Io(io::Error::other("the kernel gave no random bytes")),
+            snow::Error::Rng => {
+                Self::Io(io::Error::other("cannot get random bytes from the kernel"))
+            }
             _ => Self::Decrypt,
         }
     }

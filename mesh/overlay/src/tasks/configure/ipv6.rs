@@ -70,7 +70,7 @@ pub(super) fn route_answers(
     let own = own(link, endpoint);
     let addresses = inside.addresses().doing("list", || "addresses".into())?;
     if !addresses.contains(&own) {
-        inside.add_address(&own).doing("add", || format!("address {} of the task", own.ip))?;
+        inside.add_address(&own).doing("add", || format!("the task's address {}", own.ip))?;
     }
     let gateway: IpAddr = ipv6_of(endpoint.vni, endpoint.gateway).into();
     inside
@@ -79,7 +79,7 @@ pub(super) fn route_answers(
             ip: gateway,
             mac: MacAddress::of_address(endpoint.gateway),
         })
-        .doing("set", || format!("neighbour {gateway} of the task"))?;
+        .doing("set", || format!("the task's neighbour {gateway}"))?;
     let (link, source) = (link.index, own.ip);
     let route = |destination, hop| Route { table, destination, metric: METRIC, hop };
     let by_gateway = Hop::Gateway { link, gateway, source };

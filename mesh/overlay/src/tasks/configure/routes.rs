@@ -52,7 +52,7 @@ pub(super) fn add(
     let rule = own_rule(endpoint.address);
     set_routes(inside, Family::V4, &uplink.routes(&parts, rule.table, 0))?;
     if !inside.rules(Family::V4).doing("list", || "rules".into())?.contains(&rule) {
-        inside.add_rule(&rule).doing("add", || format!("rule {} of the task", rule.selector))?;
+        inside.add_rule(&rule).doing("add", || format!("the task's rule {}", rule.selector))?;
     }
     Ok(())
 }
@@ -61,7 +61,7 @@ pub(super) fn add(
 pub(super) fn remove_rule(inside: &mut Netlink, address: Ipv4Addr) -> Result<(), OverlayError> {
     let rule = own_rule(address);
     ignore_gone(inside.remove_rule(&rule))
-        .doing("remove", || format!("rule {} of the task", rule.selector))
+        .doing("remove", || format!("the task's rule {}", rule.selector))
 }
 
 fn own_rule(address: Ipv4Addr) -> Rule {
@@ -87,7 +87,7 @@ pub(crate) fn update_routes(alias: &Alias, network: &DesiredNetwork) -> Result<(
     for route in ours.filter(|route| !wanted.contains(route)) {
         inside
             .remove_route(route.table, route.destination, route.metric)
-            .doing("remove", || format!("route {} of the task", route.destination))?;
+            .doing("remove", || format!("the task's route {}", route.destination))?;
     }
     Ok(())
 }

@@ -36,11 +36,11 @@ pub(super) fn set(
     {
         if !with_qdisc.contains(&filter.link) {
             let added = inside.add_clsact(filter.link);
-            added.doing("add", || format!("qdisc clsact to link {name} of the task"))?;
+            added.doing("add", || format!("a clsact qdisc to the task's link {name}"))?;
         }
         if !present.contains(&filter) {
             let added = inside.add_filter(&filter, source);
-            added.doing("add", || format!("a tc filter to link {name} of the task"))?;
+            added.doing("add", || format!("a tc filter to the task's link {name}"))?;
         }
     }
     Ok(())
@@ -74,7 +74,7 @@ fn remove_except(
             } else {
                 inside.remove_clsact(link)
             };
-            ignore_gone(removed).doing("remove", || "a tc filter of the task".into())?;
+            ignore_gone(removed).doing("remove", || "a tc filter in the task".into())?;
         }
     }
     Ok(present)

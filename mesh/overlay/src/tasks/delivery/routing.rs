@@ -96,12 +96,12 @@ fn set_routes(
     // Nobody answers ARP for the gateway on the engine's link.
     if let Some(gateway) = wanted.iter().find_map(gateway_of) {
         let set = inside.set_neighbour(&gateway);
-        set.doing("set", || format!("neighbour {} of the task", gateway.ip))?;
+        set.doing("set", || format!("the task's neighbour {}", gateway.ip))?;
     }
     let before = list(inside)?;
     for route in wanted.iter().filter(|route| !before.contains(route)) {
         let set = inside.set_route(route);
-        set.doing("set", || format!("route {} of the task", route.destination))?;
+        set.doing("set", || format!("the task's route {}", route.destination))?;
     }
 
     let is_replaced = |old: &Route| {
@@ -113,7 +113,7 @@ fn set_routes(
     unwanted.sort_by_key(|route| route.hop == Hop::Local);
     for route in unwanted {
         ignore_gone(inside.remove_route(route.table, route.destination, route.metric))
-            .doing("remove", || format!("route {} of the task", route.destination))?;
+            .doing("remove", || format!("the task's route {}", route.destination))?;
     }
 
     // Another task in the namespace may still use the gateway.
@@ -121,7 +121,7 @@ fn set_routes(
     let used: BTreeSet<Neighbour> = before.iter().filter_map(gateway_of).collect();
     for gateway in used.difference(&in_use) {
         ignore_gone(inside.remove_neighbour(gateway.link, gateway.ip))
-            .doing("remove", || format!("neighbour {} of the task", gateway.ip))?;
+            .doing("remove", || format!("the task's neighbour {}", gateway.ip))?;
     }
     Ok(())
 }
@@ -131,11 +131,11 @@ fn set_rules(inside: &mut Netlink, address: Ipv4Addr, wanted: &[Rule]) -> Result
     present.retain(|rule| names::delivery_tables(address).contains(&rule.table));
 
     for rule in wanted.iter().filter(|rule| !present.contains(rule)) {
-        inside.add_rule(rule).doing("add", || format!("rule {} of the task", rule.selector))?;
+        inside.add_rule(rule).doing("add", || format!("the task's rule {}", rule.selector))?;
     }
     for rule in present.iter().filter(|rule| !wanted.contains(rule)) {
         ignore_gone(inside.remove_rule(rule))
-            .doing("remove", || format!("rule {} of the task", rule.selector))?;
+            .doing("remove", || format!("the task's rule {}", rule.selector))?;
     }
     Ok(())
 }
