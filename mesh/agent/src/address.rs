@@ -29,7 +29,7 @@ pub(super) async fn appears(address: IpAddr) {
         report_waiting(&format!("waiting until an interface has the address {address}"));
         sleep(POLL_INTERVAL).await;
     }
-    tracing::info!(%address, "an interface has the address now");
+    tracing::info!(%address, "the address is now assigned to an interface");
 }
 
 /// Waits until the node has lost the address.

@@ -69,7 +69,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     address::appears(config.advertise).await;
     if start::is_of_earlier_swarm(&config).await {
         tracing::info!(
-            "this node has left its Swarm since its last agent; starting without that agent's state"
+            "this node has left its Swarm since the previous agent ran; starting without that agent's state"
         );
         bans = None;
         let config = Arc::clone(&config);
@@ -78,7 +78,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
             .err()
             .unwrap_or_default()
         {
-            tracing::warn!(error, "cannot remove everything");
+            tracing::warn!(error, "cleanup is incomplete");
         }
     }
     let state_dir = StateDir::new(&config.state_dir);
@@ -110,7 +110,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     let (gossip_thread, requests) = GossipThread::start(gossip_config, tasks.ends()).await?;
     let gossip = gossip_thread.gossip.clone();
     tasks.add("gossip", gossip_thread.run());
-    tasks.add("the joining of members", join::follow(gossip.clone(), unresolved, tasks.ends()));
+    tasks.add("the join loop", join::follow(gossip.clone(), unresolved, tasks.ends()));
 
     let empty = Arc::new(Snapshot::empty(NodeId::of_name(&config.name)));
     let (docker_watcher, docker) = docker::watcher(&config, state.images.clone()).unzip();
@@ -203,7 +203,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     let inherits = matches!(ended, Ok(Ending::Again { inherits: true, .. }));
     let relay = tokio::task::spawn_blocking(move || {
         let relay = overlay_thread.join().and(plane_thread.join());
-        let relay = relay.inspect_err(|_| tracing::warn!("a thread of the agent had crashed"));
+        let relay = relay.inspect_err(|_| tracing::warn!("an agent thread crashed"));
         relay.ok().filter(|_| inherits).map(Relay::hand_over)
     });
     if let Ok(Some(relay)) = relay.await {
@@ -222,7 +222,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     {
         tracing::warn!(
             error,
-            "Swarm's mesh gets this node's ports only when the fast path's lease ends"
+            "Swarm's mesh will not take over this node's ports until the fast path's lease expires"
         );
     }
     if let Err(error) = admin::remove(&config.socket) {

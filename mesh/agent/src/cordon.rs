@@ -21,7 +21,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The action that restricted workers are refused.
-const OTHER_NODE: &str = "changing the cordon of another node";
+const OTHER_NODE: &str = "cordoning or uncordoning another node";
 
 /// Asks a node to cordon itself, or to end that.
 #[derive(Debug, Serialize, Deserialize)]
@@ -69,13 +69,13 @@ pub(crate) async fn set(
         && !shared.view().members.get(&id).is_some_and(|it| it.state.is_active())
     {
         return Err(format!(
-            "{0} is drained, and has no agent; run `docker node update --availability active {0}` first",
+            "{0} is drained and has no agent; run `docker node update --availability active {0}` first",
             node.name
         ));
     }
     let is_guarded = is_cordoned && !node.is_cordoned && !asked.force;
     let refusal = format!(
-        "no node but {} is ready, so a load balancer would have none left; run `portolan node uncordon` for another one, or add --force",
+        "only {} is ready, so a load balancer would have none left; run `portolan node uncordon` for another node, or add --force",
         node.name
     );
     let change = async |is_cordoned| {
@@ -137,7 +137,7 @@ pub(crate) async fn answer(
     let (reply, done) = oneshot::channel();
     let sent = shared.commands.send(Command::SetCordoned(request.is_cordoned, reply)).await;
     if sent.is_err() || done.await.is_err() {
-        return Some(format!("the agent of {} is ending", shared.inputs.config.name));
+        return Some(format!("the agent on {} is shutting down", shared.inputs.config.name));
     }
     shared.disk.settled().await;
     let mut snapshots = shared.inputs.snapshots.clone();
@@ -148,7 +148,7 @@ pub(crate) async fn answer(
     shared
         .disk
         .problem()
-        .map(|problem| format!("{name} has the change only until its agent ends: {problem}"))
+        .map(|problem| format!("{name} will lose the change when its agent stops: {problem}"))
 }
 
 /// Returns the refusal if a floating address would leave a node without a port in host mode that its clients use there.
@@ -160,7 +160,7 @@ fn port_left_behind(snapshot: &Snapshot, node: NodeId) -> Option<String> {
     held.find_map(|address| {
         let lost = services.left_behind(address, node, |it| snapshot.nodes.contains_key(it));
         Some(format!(
-            "service {} would stop answering at {}, because its port is in host mode, and the address would move from {} to a node without a task of it; run the service on another node too, or add --force",
+            "service {} would stop answering at {}, because its port is in host mode, and the address would move from {} to a node that runs none of its tasks; run the service on another node too, or add --force",
             lost.first()?,
             address.0,
             snapshot.node_name(&node),

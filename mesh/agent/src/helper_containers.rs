@@ -36,7 +36,7 @@ async fn start_cleanup(socket: &Path) {
             Ok(()) => return,
             Err(error) => tracing::info!(
                 error = format!("{error:#}"),
-                "cannot start the container that cleans this node if it leaves the Swarm"
+                "cannot start the container that cleans up this node if it leaves the Swarm"
             ),
         }
     }

@@ -37,7 +37,7 @@ pub(crate) fn agent(socket: Option<String>, args: AgentArgs) -> Result<(), Failu
     }
     log::start(log::filter(&config).map_err(Failure::input)?, config.log_format)
         .map_err(Failure::failed)?;
-    let lost = |error: &_| tracing::error!(%error, "cannot take over the sockets of the last agent; relayed connections end");
+    let lost = |error: &_| tracing::error!(%error, "cannot take over the previous agent's sockets; relayed connections will be closed");
     let inheritance =
         inheritance.and_then(|taken| taken.inspect_err(lost).ok()).unwrap_or_default();
     let ended = run(config, inheritance);
@@ -64,7 +64,7 @@ fn run(config: Config, inheritance: Inheritance) -> Result<(), Failure> {
     // A thread may hang in the disk or in a name lookup.
     runtime.shutdown_timeout(Duration::from_secs(1));
     let ended = ended
-        .map_err(|crash| Failure::failed(format!("the agent has crashed: {crash}")))?
+        .map_err(|crash| Failure::failed(format!("the agent crashed: {crash}")))?
         .map_err(|error| Failure::failed(format!("{error:#}")))?;
     match ended {
         agent::End::Left | agent::End::Stayed => Ok(()),
@@ -79,7 +79,7 @@ fn wait_for_network() {
     static TOLD: Once = Once::new();
     TOLD.call_once(|| {
         let missing =
-            "advertise: not given, and this machine has no IPv4 address yet; waiting for one";
+            "advertise: not set, and this machine has no IPv4 address yet; waiting for one";
         complain(&[missing.to_owned()]);
     });
     systemd::report_waiting("waiting for an IPv4 address");

@@ -42,7 +42,7 @@ struct Lines;
 /// Returns the filter that the configuration asks for, or what is wrong with it.
 pub(crate) fn filter(config: &Config) -> Result<EnvFilter, String> {
     EnvFilter::try_new(format!("{QUIET},{}", config.log))
-        .map_err(|error| format!("log: {error}; give a level such as info"))
+        .map_err(|error| format!("log: {error}; use a level such as info"))
 }
 
 /// Starts to log to standard error.
@@ -110,7 +110,7 @@ fn write_for_ever() {
         if failed == 0 && dropped > reported {
             tracing::warn!(
                 lines = dropped - reported,
-                "a part of the log is lost, because it could not be written"
+                "some log lines were dropped because they could not be written"
             );
             reported = dropped;
         }

@@ -32,7 +32,7 @@ impl Obstacle {
             Self::Waiting(what) => format!("waiting for {what}"),
             Self::ServedElsewhere(line) => line.clone(),
             Self::Cordoned => {
-                "the node is cordoned, and still serves; `portolan node uncordon` ends that"
+                "the node is cordoned but still serving; run `portolan node uncordon` to undo this"
                     .to_owned()
             }
         }
@@ -126,7 +126,7 @@ pub(super) fn refusal(
     }
     let refusing: Vec<String> = refusing.iter().map(ToString::to_string).collect();
     let observed = format!(
-        "the cluster refuses this node, as the agents at {} have answered",
+        "the cluster refuses this node, according to the agents at {}",
         refusing.join(", ")
     );
     Some(Problem::of_node(Code::NodeRefused, observed))
@@ -144,11 +144,11 @@ pub(super) fn served_only_elsewhere(snapshot: &Snapshot, silence: &Silence) -> V
         let name = &view.service.name;
         if tasks.iter().any(|task| !snapshot.silent.contains(&task.node)) {
             let port = unserved(snapshot, view)?;
-            return Some(format!("service {name}: this node cannot serve port {port}, and others can"));
+            return Some(format!("service {name}: this node cannot serve port {port}, but other nodes can"));
         }
         let task = tasks.iter().find(|task| silence.cut_off.contains(&task.node))?;
         let (node, PublishedPort { published, protocol, .. }) = (snapshot.node_name(&task.node), port);
-        Some(format!("service {name}: port {published}/{protocol} has no task that this node reaches; one runs on {node}"))
+        Some(format!("service {name}: port {published}/{protocol} has no task that this node can reach; one runs on {node}"))
     });
     lines.collect()
 }

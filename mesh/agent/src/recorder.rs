@@ -169,7 +169,7 @@ impl Own {
 impl Template {
     fn change_from(&self, old: &Self) -> String {
         let image = (old.image != self.image)
-            .then(|| format!(", from the image {} to {}", old.image, self.image));
+            .then(|| format!(", from image {} to {}", old.image, self.image));
         let wanted = old.wanted.zip(self.wanted).filter(|(was, is)| was != is);
         let wanted = wanted.map(|(was, is)| format!(", from {was} to {is} replicas"));
         image.into_iter().chain(wanted).collect()
@@ -224,7 +224,7 @@ mod tests {
         for (index, image, replicas, state, expected) in [
             (1, "shop:1", 1, "", None),
             (2, "shop:1", 1, "", None),
-            (3, "shop:2", 1, "", Some("was updated in the Swarm, from the image shop:1 to shop:2")),
+            (3, "shop:2", 1, "", Some("was updated in the Swarm, from image shop:1 to shop:2")),
             (4, "shop:2", 1, "completed", None),
             (5, "shop:2", 3, "", Some("was updated in the Swarm, from 1 to 3 replicas")),
             (

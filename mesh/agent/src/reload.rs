@@ -55,7 +55,7 @@ pub(crate) async fn check(held: [u16; 2]) -> Checked {
     let refusal = if output.status.success() && out.contains(INHERITS) {
         None
     } else if err.trim().is_empty() {
-        Some(format!("{program} does not answer like Portolan ({})", output.status))
+        Some(format!("{program} does not look like a Portolan binary ({})", output.status))
     } else {
         Some(format!("{} ({})", err.lines().take(5).collect::<Vec<_>>().join("; "), output.status))
     };
@@ -79,7 +79,7 @@ async fn run(program: &OsStr, arguments: impl Iterator<Item = &OsString>) -> io:
 pub(crate) fn start_again(inheritance: Option<Inheritance>) -> String {
     let (program, arguments) = command_line();
     let left = inheritance.and_then(|inheritance| {
-        let lost = |error: &io::Error| tracing::error!(%error, "cannot pass on the sockets; relayed connections end");
+        let lost = |error: &io::Error| tracing::error!(%error, "cannot hand over the sockets; relayed connections will be closed");
         inheritance.leave().inspect_err(lost).ok()
     });
     if left.is_some() {
@@ -100,7 +100,7 @@ pub(crate) fn start_again(inheritance: Option<Inheritance>) -> String {
             .exec()
     };
     let (error, shown) = (exec(&program), program.display());
-    tracing::error!(%error, "cannot start {shown}; starting the running program again");
+    tracing::error!(%error, "cannot start {shown}; restarting the current binary instead");
     format!("cannot restart {shown}: {}", exec("/proc/self/exe".as_ref()))
 }
 

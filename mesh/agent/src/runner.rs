@@ -153,7 +153,7 @@ impl Runner {
             let mut has_news = true;
             tokio::select! {
                 changed = views.changed() => {
-                    changed.map_err(|_| anyhow::anyhow!("gossip has ended"))?;
+                    changed.map_err(|_| anyhow::anyhow!("gossip stopped"))?;
                     let view = Arc::clone(&views.borrow_and_update());
                     self.take_view(&view);
                 }
@@ -164,10 +164,10 @@ impl Runner {
                 },
                 known = news(&mut self.wires.docker) => self.node.set_docker(known),
                 changed = overlay.changed() => {
-                    changed.map_err(|_| anyhow::anyhow!("the overlay's thread has ended"))?;
+                    changed.map_err(|_| anyhow::anyhow!("the overlay thread exited"))?;
                 }
                 changed = planes.changed() => {
-                    changed.map_err(|_| anyhow::anyhow!("the planes' thread has ended"))?;
+                    changed.map_err(|_| anyhow::anyhow!("the forwarding thread exited"))?;
                 }
                 Ok(()) = self.wires.silence.changed() => {
                     if !self.take_silence() {
@@ -240,7 +240,7 @@ impl Runner {
             if matches!(task.place, TaskLocator::Pid(_))
                 && command::pid_started(&task.place) != task.pid_started
             {
-                tracing::info!(task = %task.id, "removing the task, because its process has ended");
+                tracing::info!(task = %task.id, "removing the task because its process exited");
                 self.node.remove_task(&task.id);
             }
         }
@@ -439,9 +439,9 @@ impl Runner {
         }
         if problems != self.publish_problems {
             if problems.is_empty() {
-                tracing::info!("all records of this node are published again");
+                tracing::info!("all of this node's records are published again");
             } else {
-                tracing::error!(?problems, "cannot publish some records of this node");
+                tracing::error!(?problems, "cannot publish some of this node's records");
             }
         }
         (self.published, self.publish_problems) = (Some(records), problems);
@@ -458,7 +458,7 @@ impl Runner {
             let twin = twin.filter(|twin| twin.node != snapshot.me);
             let reason = twin.map(|twin| {
                 let other = snapshot.node_name(&twin.node);
-                format!("node {other} has a task with the same ID, and only that one is served; if one machine is a clone of the other, create this task again")
+                format!("node {other} has a task with the same ID, and only that one is served; if one machine is a clone of the other, recreate this task")
             });
             Some((task.id.clone(), reason.or_else(|| self.node.lacks_address(task))?))
         });

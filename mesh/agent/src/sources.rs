@@ -36,7 +36,7 @@ pub(crate) fn add(
             tasks.add_endless("the helper containers", task);
         }
         let sources = task_ends::Sources { socket: socket.to_owned(), docker, members, snapshots };
-        tasks.add_endless("the ends of tasks", task_ends::follow(sources, sender));
+        tasks.add_endless("the task exit watcher", task_ends::follow(sources, sender));
     }
     ended
 }

@@ -117,7 +117,7 @@ pub(super) fn state(
             copy.tasks.keys().chain(copy.driver.endpoints.keys()).any(is_attached)
         })?;
         let notice =
-            "the state file was missing while its tasks were attached, so its copy took its place";
+            "the state file was missing while its tasks were attached, so it was restored from its backup";
         let notice = match Deployment::current() {
             Deployment::Process => {
                 format!("{notice}; to start without state, run `portolan leave --clean`")
@@ -178,7 +178,7 @@ pub(super) fn relay(
         tracing::warn!(
             open_files,
             connections = relay_config.tcp_connections,
-            "the limit of open files allows fewer connections than max_connections; {}",
+            "the open file limit allows fewer connections than max_connections; {}",
             Remedy::RaiseFileLimit
         );
     }

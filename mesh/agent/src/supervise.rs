@@ -68,7 +68,7 @@ pub(super) async fn run_until_stopped(
             return Ok(stay(tasks, shared, Ending::Again { inherits, was_ready }).await);
         }
         vanished = address::vanishes(shared.inputs.config.advertise) => {
-            vanished.context("cannot follow the node's addresses")?;
+            vanished.context("cannot watch the node's addresses")?;
             let address = shared.inputs.config.advertise;
             tracing::warn!(%address, "no interface has this node's address any more; restarting with its current address");
             let inherits = check_reload(&shared).await.inherits;
@@ -82,15 +82,15 @@ pub(super) async fn run_until_stopped(
     let floating = &shared.components.floating;
     tokio::select! {
         _ = async { tokio::join!(drain(&shared), floating.hand_over(), open_docker(&shared)) } => {}
-        () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for connections to end"),
+        () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("received another signal; not waiting for connections to close"),
         ended = tasks.next() => return Err(ended),
     }
     floating.release().await;
     tokio::select! {
         () = shared.gossip.leave() => {}
-        () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("got another signal; not waiting for the other members"),
+        () = stop_signal(&mut terminate, &mut interrupt) => tracing::info!("received another signal; not waiting for the other members"),
     }
-    shared.components.history.close("its agent has stopped, and has left the cluster").await;
+    shared.components.history.close("its agent stopped and left the cluster").await;
     let mut failed = shared.components.take_down(&shared.inputs.config, &mut tasks).await;
     // The runner would create again what is removed here.
     tasks.stop(runner::TASK).await;
@@ -103,7 +103,7 @@ pub(super) async fn run_until_stopped(
         drop(request.done.send(failed.clone()));
     }
     for error in &failed {
-        tracing::warn!(error, "cannot remove everything");
+        tracing::warn!(error, "cleanup is incomplete");
     }
     drop(shared);
     tasks.end().await;
@@ -137,11 +137,11 @@ async fn stay(mut tasks: Tasks, shared: Shared, end: Ending) -> Ending {
     shared.components.floating.keep_for_next_agent().await;
     let is_drained = is_service && outlast::is_drained(&shared.snapshot());
     let event = if is_drained {
-        "its agent has stopped, because Docker has drained the node"
+        "its agent stopped because Docker drained the node"
     } else if end == Ending::Stayed {
-        "its agent has stopped, and the node stays a member"
+        "its agent stopped, but the node is still a member"
     } else {
-        "its agent has stopped for a reload"
+        "its agent stopped for a reload"
     };
     shared.components.history.close(event).await;
     // Without this, the members would report the node as down after two or three seconds.
@@ -158,7 +158,7 @@ async fn approved_reload(shared: &Shared, hang_up: &mut Signal) -> bool {
         let Checked { inherits, refusal } = check_reload(shared).await;
         let Some(reason) = refusal else { return inherits };
         let problem =
-            format!("the last reload was refused, and this agent goes on as it was: {reason}");
+            format!("the last reload was refused, so this agent keeps running unchanged: {reason}");
         tracing::error!("{problem}");
         systemd::send(&[sd_notify::NotifyState::Status(&problem)]);
         shared.refused_reload.send_replace(Some(problem));
@@ -201,7 +201,9 @@ async fn open_docker(shared: &Shared) {
     if is_plain(&shared.snapshot()) {
         return;
     }
-    tracing::warn!("no agent follows, so Docker's networks go back to clear text on this node");
+    tracing::warn!(
+        "no agent will replace this one, so Docker's networks revert to unencrypted traffic on this node"
+    );
     drop(shared.commands.send(Command::GiveUpDockerEncryption).await);
     drop(
         tokio::time::timeout(

@@ -29,11 +29,13 @@ pub(super) async fn add(
     let ip = parse(&address)?;
     if options.nodes.len() > AddressOptions::MAX_NODES {
         let most = AddressOptions::MAX_NODES;
-        return Err(Refusal::bad_input(format!("name at most {most} nodes, or none for all")));
+        return Err(Refusal::bad_input(format!(
+            "name at most {most} nodes, or none to allow all nodes"
+        )));
     }
     let mut names = options.nodes.iter().map(|name| name.parse::<ServiceId>());
     if let Some(error) = names.find_map(Result::err) {
-        return Err(Refusal::bad_input(format!("a node's name: {error}")));
+        return Err(Refusal::bad_input(format!("invalid node name: {error}")));
     }
     if let Some(Err(error)) = options.link.as_deref().map(parse_link) {
         return Err(Refusal::bad_input(error.to_string()));
@@ -87,7 +89,7 @@ pub(super) async fn check_services(shared: &Shared, services: &[Service]) -> Res
 async fn check(shared: &Shared, wanted: BTreeMap<IpAddr, &AddressOptions>) -> Result<(), Refusal> {
     let snapshot = shared.snapshot();
     if !snapshot.synced {
-        let error = "this node has not heard from its cluster yet; see `portolan status`";
+        let error = "this node has not received the cluster's state yet; see `portolan status`";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
     }
     let errors =

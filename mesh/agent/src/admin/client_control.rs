@@ -83,7 +83,7 @@ fn record(shared: &Shared, verb: &str, changed: BansChanged) -> Json<BansChanged
         shared
             .components
             .history
-            .record(Kind::BansChanged, format!("an operator has {verb} {object}{reason}"));
+            .record(Kind::BansChanged, format!("an operator {verb} {object}{reason}"));
     }
     Json(changed)
 }
@@ -103,7 +103,7 @@ async fn unban(State(shared): State<Shared>, Body(request): Body<LiftBans>) -> A
     Ok(if request.jail.is_some() {
         Json(changed)
     } else {
-        record(&shared, "lifted the ban of", changed)
+        record(&shared, "lifted the ban on", changed)
     })
 }
 
@@ -143,9 +143,9 @@ async fn end_exemptions(
     State(shared): State<Shared>,
     Body(request): Body<EndExemptions>,
 ) -> Answer<BansChanged> {
-    needs_signer(&shared, "ending an exemption")?;
+    needs_signer(&shared, "removing an exemption")?;
     let changed = shared.components.clients.end_exemptions(&request).await;
-    Ok(record(&shared, "ended the exemption of", changed))
+    Ok(record(&shared, "removed the exemption for", changed))
 }
 
 async fn lists(State(shared): State<Shared>) -> Json<Vec<BlockListRow>> {

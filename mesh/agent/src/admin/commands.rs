@@ -43,7 +43,7 @@ pub(super) async fn apply(
     let applied = ask(&shared, |reply| Command::Apply(apply, reply)).await?;
     let mut applied = applied.map_err(|errors| Refusal::all(StatusCode::CONFLICT, errors))?;
     if !labels.is_empty() {
-        applied.warnings.push(format!("these labels are ignored, because they count only when Docker deploys the file: {}; a stack file has rules and most other options under x-portolan (docs/options.md)", labels.join(", ")));
+        applied.warnings.push(format!("these labels are ignored, because they apply only when Docker deploys the file: {}; in a stack file, put rules and most other options under x-portolan (docs/options.md)", labels.join(", ")));
     }
     applied.problems.extend(shared.disk.problem());
     Ok(Json(applied))
@@ -137,7 +137,7 @@ pub(super) async fn drain_task(
     shows(&shared, |s| s.tasks.get(id).is_none_or(|task| task.state == TaskState::Draining)).await;
     // A short drain may be over already.
     let drained = || {
-        let (state, reason) = ("draining".to_owned(), "its drain has ended".to_owned());
+        let (state, reason) = ("draining".to_owned(), "it has finished draining".to_owned());
         TaskRow { state, reason, ..before.row_of(&view) }
     };
     Ok(Json(Facts::gather(&shared).await.task(id).unwrap_or_else(drained)))

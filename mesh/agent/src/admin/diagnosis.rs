@@ -59,7 +59,7 @@ pub(super) async fn explain(
                 return Err(Refusal::new(
                     axum::http::StatusCode::CONFLICT,
                     format!(
-                        "service {name} is left to Docker, by the label portolan.enable=false or by `portolan swarm install --only`; its allow list and bans still apply, and `portolan explain ADDRESS` shows which ports a client reaches; `docker service ps {name}` shows its tasks"
+                        "service {name} is left to Docker because of the label portolan.enable=false or `portolan swarm install --only`; its allow list and bans still apply, and `portolan explain ADDRESS` shows which ports a client can reach; `docker service ps {name}` shows its tasks"
                     ),
                 ));
             }
@@ -173,7 +173,7 @@ async fn checks(shared: &Shared) -> Vec<Check> {
         differences,
         remedy: remedy.to_owned(),
     };
-    let reload = &format!("{}, so that it programs the kernel again", Remedy::Reload);
+    let reload = &format!("{}, so that it reprograms the kernel", Remedy::Reload);
     vec![
         check(
             "services and planes",

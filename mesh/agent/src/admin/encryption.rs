@@ -10,7 +10,7 @@ use super::refusal::{Answer, Body, Refusal, ask, needs_signer};
 use crate::{runner::Command, shared::Shared, views::Facts};
 
 /// A line of the refusal of a switch whose causes are known and do not pass, such as a kernel without WireGuard.
-const LASTING_CAUSES: &str = "another try helps only after these causes are removed";
+const LASTING_CAUSES: &str = "fix these problems before you try again";
 
 pub(super) async fn report(State(shared): State<Shared>) -> Json<EncryptionReport> {
     Json(Facts::gather(&shared).await.encryption().summary())
@@ -22,7 +22,7 @@ pub(super) async fn switch(
 ) -> Answer<EncryptionReport> {
     needs_signer(&shared, "switching encryption")?;
     if !shared.snapshot().synced {
-        let error = "this node has not heard from its cluster yet; see `portolan status`";
+        let error = "this node has not received the cluster's state yet; see `portolan status`";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
     }
     #[expect(

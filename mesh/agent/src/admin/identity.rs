@@ -72,7 +72,7 @@ async fn restrict(
 async fn check_workers(shared: &Shared) -> Result<(), Refusal> {
     let snapshot = shared.snapshot();
     if !snapshot.synced {
-        let error = "this node has not heard from its cluster yet; see `portolan status`";
+        let error = "this node has not received the cluster's state yet; see `portolan status`";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error));
     }
     // Such an agent would go on believing all workers.
@@ -85,7 +85,7 @@ async fn check_workers(shared: &Shared) -> Result<(), Refusal> {
     if let Some(more) = voided.len().checked_sub(LISTED).filter(|more| *more > 0) {
         voided.splice(LISTED.., [format!("and {more} more")]);
     }
-    let remedy = "restricted workers cannot keep these; make them again on this node or as services of the Swarm, or remove them";
+    let remedy = "restricted workers cannot keep these; recreate them on this node or as Swarm services, or remove them";
     let remedy = (!voided.is_empty()).then(|| remedy.to_owned());
     lines.extend(voided.into_iter().chain(remedy));
     if lines.is_empty() {

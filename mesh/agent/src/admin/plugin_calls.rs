@@ -44,7 +44,7 @@ async fn answer(shared: &Shared, call: Call) -> Result<Value, Refusal> {
             // Use the ID as the name, because it is the same on all managers.
             let name: NetworkName = id
                 .parse()
-                .map_err(|error| Refusal::bad_input(format!("the network's ID: {error}")))?;
+                .map_err(|error| Refusal::bad_input(format!("invalid network ID: {error}")))?;
             let vni = network.vni;
             let vni = vni.unwrap_or_else(|| claims::vni(&snapshot, &name));
             Ok(plugin_protocol::allocated(vni))

@@ -49,11 +49,9 @@ pub(crate) enum Call {
 /// A reason why a call cannot be answered.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    #[error("this agent does not support the network driver call {0}; install the plugin of the agent's version, {version}", version = VERSION)]
+    #[error("this agent does not support the network driver call {0}; install the plugin that matches the agent's version, {version}", version = VERSION)]
     Unknown(String),
-    #[error(
-        "cannot read Docker's call {call}: {reason}; the engine must have version 20.10 or later"
-    )]
+    #[error("cannot read Docker's call {call}: {reason}; Docker Engine 20.10 or later is required")]
     Unreadable { call: String, reason: String },
     #[error("IPv6 subnets are not supported; create the network without --ipv6")]
     Ipv6,
@@ -226,7 +224,7 @@ impl Reader<'_> {
         let short: String = call.endpoint_id.chars().take(SHORT_ID).collect();
         match short.parse() {
             Ok(id) => Ok((id, call)),
-            Err(error) => Err(self.unreadable(format!("the endpoint's ID: {error}"))),
+            Err(error) => Err(self.unreadable(format!("invalid endpoint ID: {error}"))),
         }
     }
 

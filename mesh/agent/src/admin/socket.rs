@@ -65,7 +65,7 @@ fn make_room(path: &Path) -> anyhow::Result<()> {
             Err(error).with_context(|| format!("socket: cannot connect to {}", path.display()))
         }
         Ok(_) => bail!(
-            "socket: another agent is running and answers on {}; stop it, or choose another path with --socket",
+            "socket: another agent is already listening on {}; stop it, or choose another path with --socket",
             path.display()
         ),
     }
@@ -105,7 +105,7 @@ mod tests {
         assert!(path.exists());
         let _living = bind(&path).unwrap();
         let error = bind(&path).unwrap_err().to_string();
-        assert!(error.contains("another agent is running"), "{error}");
+        assert!(error.contains("another agent is already listening"), "{error}");
         assert!(UnixStream::connect(&path).is_ok());
     }
 

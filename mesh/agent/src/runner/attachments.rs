@@ -92,7 +92,7 @@ impl Runner {
             if self.node.state().tasks.contains_key(&id) {
                 self.attachments.inherited.insert(id);
             } else if !self.node.is_driver_endpoint(&id) {
-                tracing::info!(task = %id, "detaching what a removed task has left");
+                tracing::info!(task = %id, "cleaning up after a removed task");
                 self.attachments.attached.insert(id, None);
             }
         }
@@ -124,8 +124,9 @@ impl Runner {
                 if let Some(policy) = policy
                     && let Err(error) = policy.enforce(&id).await
                 {
-                    let reason =
-                        format!("the task gets no network before its rules are enforced: {error}");
+                    let reason = format!(
+                        "the task cannot be attached until its rules are enforced: {error}"
+                    );
                     return (id, Done::Attached(place, Err(reason)));
                 }
                 let result = match attachment(&id, &place) {
@@ -305,7 +306,7 @@ impl Runner {
     pub(super) fn let_go_of_vanished(&mut self) {
         let vanished = self.overlay.status().borrow().vanished.clone();
         for id in vanished.difference(&self.attachments.busy.clone()) {
-            tracing::info!(task = %id, "the task has lost a network link, probably with its namespace");
+            tracing::info!(task = %id, "the task lost a network link, probably because its namespace was removed");
             self.attachments.attached.remove(id);
             self.attachments.inherited.remove(id);
             self.node.namespace_gone(id);

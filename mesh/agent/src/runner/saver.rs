@@ -60,7 +60,7 @@ impl Disk {
         let status = self.0.borrow();
         let is_stuck = status.waits_since.is_some_and(|since| since.elapsed() >= SAVE_TIMEOUT);
         let stuck =
-            || in_memory(&format!("the disk has not answered for {} s", SAVE_TIMEOUT.as_secs()));
+            || in_memory(&format!("the disk has not responded for {} s", SAVE_TIMEOUT.as_secs()));
         status.problem.clone().or_else(|| is_stuck.then(stuck))
     }
 
@@ -165,7 +165,7 @@ fn run(
                 status.waits_since = unsaved.state.as_ref().map(|_| began);
                 match (&status.problem, &problem) {
                     (None, Some(problem)) => tracing::error!("{problem}"),
-                    (Some(_), None) => tracing::info!("all changes are saved to disk again"),
+                    (Some(_), None) => tracing::info!("changes are being saved to disk again"),
                     _ => {}
                 }
                 if problem.is_some() {
@@ -203,5 +203,5 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn in_memory(reason: &str) -> String {
-    format!("changes are kept in memory only, and a restart of this agent loses them: {reason}")
+    format!("changes are kept in memory only, and will be lost if this agent restarts: {reason}")
 }

@@ -38,7 +38,7 @@ pub(crate) enum StateError {
     },
     /// The file is damaged or not a state file.
     #[error(
-        "{path} is not a valid state file; restore it, or move it away to start without state; tasks stay attached, and `portolan task add` puts them into their services again"
+        "{path} is not a valid state file; restore it, or move it away to start without state; tasks stay attached, and `portolan task add` adds them back to their services"
     )]
     Damaged {
         path: PathBuf,
@@ -83,14 +83,14 @@ impl StateDir {
         let directory = made.and_then(|()| File::open(&self.0)).ok();
         let lock = |dir| rustix::fs::flock(dir, FlockOperation::NonBlockingLockExclusive);
         if directory.as_ref().is_some_and(|dir| lock(dir).is_err()) {
-            let place = format!("runs on the state directory {}", self.0.display());
+            let place = format!("is using the state directory {}", self.0.display());
             return Err(StateError::Busy(place));
         }
         // An abstract socket belongs to its network namespace (unix(7)) and disappears with its
         // process.
         let namespace = SocketAddr::from_abstract_name("portolan agent")
             .and_then(|name| UnixListener::bind_addr(&name))
-            .map_err(|_| StateError::Busy("runs in this network namespace".to_owned()))?;
+            .map_err(|_| StateError::Busy("is running in this network namespace".to_owned()))?;
         Ok(Exclusive { _directory: directory, _namespace: namespace })
     }
 
@@ -132,8 +132,9 @@ impl StateDir {
                 // The next save replaces the file. The disk may refuse that as well as this.
                 drop(fs::copy(&path, &kept));
                 let (path, kept) = (path.display(), kept.display());
-                let notice =
-                    format!("{path} was damaged, and is kept as {kept}; its copy took its place");
+                let notice = format!(
+                    "{path} was damaged and was restored from its backup; the damaged file is kept as {kept}"
+                );
                 Ok(Some((copy, Some(notice))))
             }
             state => Ok(state?.map(|state| (state, None))),
@@ -230,11 +231,11 @@ mod tests {
         let state_dir = StateDir::new(dir.path());
         let first = state_dir.lock().unwrap();
         let second = state_dir.lock().unwrap_err().to_string();
-        assert!(second.contains("runs on the state directory"), "{second}");
+        assert!(second.contains("is using the state directory"), "{second}");
         let elsewhere = tempfile::tempdir().unwrap();
         let beside = StateDir::new(elsewhere.path()).lock();
         let beside = beside.unwrap_err().to_string();
-        assert!(beside.contains("runs in this network namespace"), "{beside}");
+        assert!(beside.contains("is running in this network namespace"), "{beside}");
         drop(first);
         state_dir.lock().unwrap();
     }

@@ -29,7 +29,7 @@ pub(crate) async fn follow(
     if let (Some(watcher), Some(seen)) = (watcher, seen) {
         tokio::select! {
             () = ends.cancelled() => {}
-            () = watcher.run() => anyhow::bail!("the watcher of the Docker engine has ended"),
+            () = watcher.run() => anyhow::bail!("the Docker engine watcher stopped"),
             () = join_peers(seen, gossip, port) => {}
         }
     }
@@ -72,7 +72,7 @@ fn log_change(before: &EngineLink, now: &EngineLink) {
             tracing::warn!(reason, "cannot reach the Docker engine");
         }
         EngineLink::Troubled(reason) => {
-            tracing::warn!(reason, "the Docker engine does not answer all requests");
+            tracing::warn!(reason, "some requests to the Docker engine are failing");
         }
     }
 }

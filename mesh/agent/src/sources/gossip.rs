@@ -47,8 +47,8 @@ impl GossipThread {
             // A spawned task wakes its own thread without a system call, and the main future of a
             // runtime does not.
             .spawn(move || runtime.block_on(runtime.spawn(work)))
-            .context("cannot start the thread of gossip")?;
-        let (gossip, questions) = start.await.context("gossip has crashed")??;
+            .context("cannot start the gossip thread")?;
+        let (gossip, questions) = start.await.context("gossip crashed")??;
         Ok((Self { gossip, run, ended }, questions))
     }
 
@@ -59,7 +59,7 @@ impl GossipThread {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         // If the thread has crashed, the next line reports it.
         let _ = self.run.send(());
-        Ok(self.ended.await.context("gossip has crashed")??)
+        Ok(self.ended.await.context("gossip crashed")??)
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) async fn follow(mut sources: Sources, ended: watch::Sender<Vec<TaskId
             if !found.is_empty() {
                 tracing::info!(
                     tasks = found.len(),
-                    "the Swarm has seen tasks end whose agent is away"
+                    "Swarm reports that tasks exited on a node whose agent is unreachable"
                 );
                 ended.send_replace(found);
             }

@@ -59,12 +59,15 @@ pub(super) async fn tasks_end(shared: &Shared) {
         let own = view.owners.get(&view.me);
         own.is_none_or(|own| keys.iter().all(|key| !own.records.contains_key(key.as_slice())))
     };
-    tracing::info!(tasks = keys.len(), "the node's tasks end with this agent; waiting for them");
+    tracing::info!(
+        tasks = keys.len(),
+        "the node's tasks are stopping along with this agent; waiting for them"
+    );
     let mut views = shared.gossip.view();
     tokio::select! {
         _ = views.wait_for(|view| have_ended(view)) => {}
         () = engine_answers(shared), if !is_drained(&snapshot) => {}
-        () = sleep(TASKS_END_TIMEOUT) => tracing::info!("some tasks have not ended in time"),
+        () = sleep(TASKS_END_TIMEOUT) => tracing::info!("some tasks did not stop in time"),
     }
 }
 
@@ -86,6 +89,6 @@ pub(super) async fn holds_end(shared: &Shared, stopped_at: Instant) {
         }
     };
     if timeout_at(stopped_at + HOLDS_END_TIMEOUT, served).await.is_err() {
-        tracing::info!("some held clients have not got a task in time");
+        tracing::info!("timed out waiting for a task for some held clients");
     }
 }

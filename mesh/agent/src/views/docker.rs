@@ -221,7 +221,7 @@ impl Facts {
                         " on a node with an agent"
                     };
                     format!(
-                        "containers cannot reach it by name, because none of its tasks runs{place}"
+                        "containers cannot reach it by name, because none of its tasks is running{place}"
                     )
                 })
             }
@@ -254,8 +254,7 @@ fn ports_of_swarm(config: &Config) -> impl Iterator<Item = Problem> + use<> {
     ];
     let taken = held.into_iter().filter(|(_, port, swarms, _)| port == swarms);
     taken.map(|(part, port, _, unset)| {
-        let observed =
-            format!("{part} uses port {port}, which the Swarm needs on each of its nodes");
+        let observed = format!("{part} uses port {port}, which Swarm needs on every node");
         Problem::of_node(Code::SwarmPortTaken, observed)
             .remedy(format!("{unset} and restart the agent, which then uses another port"))
     })

@@ -177,7 +177,7 @@ impl Facts {
                 if self.outage(view).is_none() {
                     let cause = self.outage_cause(view);
                     problems.push(format!(
-                        "service {name}: no task takes new flows: {cause}; {}",
+                        "service {name}: no available tasks: {cause}; {}",
                         self.remedy_without_task(view)
                     ));
                 }
@@ -192,11 +192,11 @@ impl Facts {
                 ports.extend(self.name_rows(view));
             }
         } else {
-            problems.push(format!("service {id}: this node does not know it yet"));
+            problems.push(format!("service {id}: this node does not know about it yet"));
         }
         problems.extend(quarantined(id, stats).map(|task| {
             format!(
-                "task {task}: it did not answer this node lately, so new connections avoid it for up to 10 seconds"
+                "task {task}: it recently failed to answer this node, so new connections avoid it for up to 10 seconds"
             )
         }));
         let entrances = self.entrances().rows_of_service(id, asked);
@@ -229,7 +229,7 @@ impl Facts {
         let numbers = numbers.filter(|(number, _)| asked.is_none_or(|it| it.port.get() == *number));
         node.ports.extend(numbers.map(|(number, protocol)| PortRow {
             plane_reason: Some(match active {
-                _ if !has_agent => "host mode; no agent answers there, so its tasks and restrictions are unknown".to_owned(),
+                _ if !has_agent => "host mode; no agent is reachable there, so its tasks and restrictions are unknown".to_owned(),
                 0 => "host mode, and no task runs on this node".to_owned(),
                 _ => "host mode".to_owned(),
             }),
@@ -268,7 +268,7 @@ impl Facts {
         if row.plane_reason.is_none() && row.plane == PlaneKind::Relay.to_string() {
             row.plane_reason = fast.filter(|fast| !fast.serves).and_then(|fast| {
                 let reason = fast.reason.as_ref()?;
-                Some(format!("the fast path does not serve on this node: {reason}"))
+                Some(format!("the fast path is not active on this node: {reason}"))
             });
         }
         row
@@ -427,8 +427,8 @@ mod tests {
         let stats =
             PlanesStats { planes: vec![(PlaneKind::Relay, relay)], ..PlanesStats::default() };
         let avoided = facts.node_service(&id, None, &stats).problems;
-        assert!(avoided.len() == 1 && avoided[0].starts_with("task web.1: it did not answer"));
+        assert!(avoided.len() == 1 && avoided[0].starts_with("task web.1: it recently failed"));
         let unknown = facts.node_service(&"none".parse().unwrap(), None, &PlanesStats::default());
-        assert!(unknown.problems[0].contains("does not know it yet"));
+        assert!(unknown.problems[0].contains("does not know about it yet"));
     }
 }

@@ -11,12 +11,13 @@ impl Facts {
         let view = &self.cx.view;
         let is_full = view.members.len() >= limits.members || view.owners.len() >= limits.owners;
         let nodes = is_full.then(|| {
-            let observed = format!("it has {} nodes, so further ones are ignored", limits.members);
+            let observed =
+                format!("it has {} nodes, so additional nodes are ignored", limits.members);
             Problem::new(Code::LimitReached, Subject::cluster("cluster"), observed)
                 .remedy("remove the nodes that are gone, or start a second cluster")
         });
         let queries = self.was_dns_overloaded.then(|| {
-            let observed = "DNS queries for outside names have failed in the last minute, because too many waited for the node's resolvers";
+            let observed = "DNS queries for external names failed in the last minute, because too many were waiting for the node's resolvers";
             Problem::of_node(Code::LimitReached, observed)
                 .remedy("check that those resolvers answer quickly, or give the busiest container a cache")
         });

@@ -67,7 +67,7 @@ impl Facts {
         snapshot.away.iter().filter_map(move |(id, node)| {
             let subject = Subject::member(&node.name, Some(node.underlay));
             if self.deployment != Deployment::Service || !snapshot.is_drained(id) {
-                let observed = "it is down, and its kernel may still serve clients by outdated tables";
+                let observed = "it is down, and its kernel may still serve clients using outdated tables";
                 let problem = Problem::new(Code::MemberDown, subject, observed);
                 let is_forgotten = !self.cx.view.members.contains_key(id);
                 return is_forgotten.then(|| problem.remedy(Remedy::StartOrCleanPeer.to_string()));
@@ -75,7 +75,7 @@ impl Facts {
             let mut services = snapshot.services.values().map(|view| &view.service);
             let has_restrictions = self.components.clients.has_bans()
                 || services.any(|service| !service.allow.is_empty() || !service.limits.is_none());
-            let observed = "it is drained and has no agent, so its ports learn of no change to bans, allow lists and limits";
+            let observed = "it is drained and has no agent, so changes to bans, allow lists and limits do not reach its ports";
             let problem = Problem::new(Code::RestrictionNotEnforced, subject, observed);
             has_restrictions.then(|| problem.remedy("make the node active, or keep clients away from it"))
         })
@@ -107,18 +107,21 @@ impl Facts {
             return problem(seen, remedy);
         }
         if has_witness {
-            return problem("no member reaches it", "check its machine, its agent and its network");
+            return problem(
+                "no member can reach it",
+                "check its machine, its agent and its network",
+            );
         }
         let openings =
             [Protocol::Udp, Protocol::Tcp].map(|it| self.forwarding().opening(ip, it, port));
         let openings: Vec<String> = openings.into_iter().flatten().collect();
         if openings.is_empty() {
             problem(
-                "this node reaches no other member",
-                "check its machine, and the network of both nodes; `portolan netcheck` tests the way",
+                "this node cannot reach any other member",
+                "check its machine, and the network on both nodes; `portolan netcheck` tests the path between them",
             )
         } else {
-            problem("this node's rules may keep its gossip out", &openings.join("; "))
+            problem("this node's firewall rules may be blocking its gossip", &openings.join("; "))
         }
     }
 
@@ -127,9 +130,9 @@ impl Facts {
         if self.components.probes.silence.isolated {
             let count = self.components.probes.silence.silent().count();
             let observed = format!(
-                "{count} nodes do not answer through the overlay, so the fault is probably on this node"
+                "{count} nodes are unreachable over the overlay, so the problem is probably on this node"
             );
-            let remedy = "check its network; it resets no connections meanwhile";
+            let remedy = "check its network; it will not reset any connections in the meantime";
             return vec![Problem::of_node(Code::NodeIsolated, observed).remedy(remedy)];
         }
         let with_tasks: BTreeSet<NodeId> =
@@ -139,13 +142,13 @@ impl Facts {
                 Problem::new(code, Subject::node(&self.cx.snapshot.node_name(node)), observed)
             };
             Some(match self.components.probes.silence.reach.get(node) {
-                Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it does not answer through the overlay; new flows avoid its tasks"),
-                Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent does not answer and its records may be outdated, so new flows avoid its tasks")
-                    .remedy(format!("if this lasts, {}", Remedy::StartOrCleanPeer)),
+                Some(Reach::Silent { .. }) => problem(Code::NodeSilent, "it is unreachable over the overlay; new connections avoid its tasks"),
+                Some(Reach::Unattended) => problem(Code::AgentSilent, "its agent is unreachable and its records may be outdated, so new connections avoid its tasks")
+                    .remedy(format!("if this persists, {}", Remedy::StartOrCleanPeer)),
                 _ if self.cx.snapshot.away.contains_key(node) => {
-                    let problem = problem(Code::AgentSilent, "its agent does not answer, but its tasks still do and get flows");
+                    let problem = problem(Code::AgentSilent, "its agent is unreachable, but its tasks still respond and receive connections");
                     if self.deployment == Deployment::Service && self.cx.snapshot.is_drained(node) {
-                        problem.remedy("a drained node has no agent, but keeps its containers outside the Swarm; stop these, or make the node active")
+                        problem.remedy("a drained node has no agent, but its non-Swarm containers keep running; stop them, or make the node active")
                     } else {
                         problem
                     }
@@ -169,11 +172,11 @@ impl Facts {
             self.failures.iter().filter_map(|(at, it)| Some((at, it.kind, diagnose(it.kind)?)));
         Some(match diagnosed.max_by_key(|(_, kind, _)| kind.is_refusal()) {
             Some((at, _, (seen, remedy))) => {
-                let observed = format!("none of the nodes to join ({join}) lets this node in; {}: {seen}", at.ip());
+                let observed = format!("none of the nodes to join ({join}) accepts this node; {}: {seen}", at.ip());
                 Problem::of_node(Code::JoinFailed, observed).remedy(remedy)
             }
             None => Problem::of_node(Code::JoinFailed, format!("none of the nodes to join ({join}) answers")).remedy(format!(
-                "check the addresses, and that those machines run; `tcpdump -ni any port {}` there shows whether this node's packets arrive",
+                "check the addresses, and that those machines are running; `tcpdump -ni any port {}` there shows whether this node's packets arrive",
                 self.cx.config.gossip_port
             )),
         })
@@ -202,7 +205,7 @@ impl Facts {
         }
         let port = member.addr.port();
         let problem =
-            problem(format!("it accepts no TCP connection from this node on port {port}"));
+            problem(format!("it does not accept TCP connections from this node on port {port}"));
         if member.blocked.datagrams || member.state != MemberState::Alive {
             return problem.remedy(TEST_BOTH_WAYS);
         }
@@ -210,7 +213,7 @@ impl Facts {
         let command =
             self.forwarding().firewall().opener_to(self.cx.config.announced(), Protocol::Tcp, port);
         problem.remedy(format!(
-            "its agent answers over UDP, so let this node through its firewall, and through the cloud's if there is one: {command}"
+            "its agent answers over UDP, so allow this node through its firewall, and through any cloud firewall: {command}"
         ))
     }
 
@@ -244,13 +247,13 @@ impl Facts {
                     ("", config.data_path_port, self.forwarding().let_in(from, config.data_path_port))
                 };
                 let doubt = doubt.filter(|_| self.forwarding().opening(from, Protocol::Udp, port).is_none());
-                problem(Code::OverlayPacketsLost, &format!("no overlay packet arrives from it{way}"))
+                problem(Code::OverlayPacketsLost, &format!("no overlay packets arrive from it{way}"))
                     .remedy(doubt.unwrap_or(&remedy))
             }
-            Lost::Checked => problem(Code::OverlayChecksumsWrong, "overlay packets from it have wrong checksums: its network card cannot compute those of packets inside VXLAN")
+            Lost::Checked => problem(Code::OverlayChecksumsWrong, "overlay packets from it have wrong checksums: its NIC cannot compute checksums for packets inside VXLAN")
                 .remedy("on that node, run `ethtool -K ptvx tx-checksum-ip-generic off` (docs/troubleshooting.md)"),
-            Lost::Large => problem(Code::OverlayLargePacketsLost, "large overlay packets from it are lost on the way: the network between the nodes carries less than the MTU of their interfaces")
-                .remedy("lower that MTU on every node (docs/troubleshooting.md)"),
+            Lost::Large => problem(Code::OverlayLargePacketsLost, "large overlay packets from it are lost in transit: the path MTU between the nodes is lower than their interface MTU")
+                .remedy("lower the interface MTU on every node (docs/troubleshooting.md)"),
         }
     }
 
@@ -260,10 +263,10 @@ impl Facts {
             || gateway(&self.cx.snapshot, &self.cx.snapshot.me).is_none()
         {
             Some(
-                "this node has not set up its overlay yet; `portolan status` shows what it waits for",
+                "this node has not set up its overlay yet; `portolan status` shows what it is waiting for",
             )
         } else if gateway(&self.cx.snapshot, node).is_none() {
-            Some("it is still starting; `portolan status` there shows what it waits for")
+            Some("it is still starting; `portolan status` there shows what it is waiting for")
         } else {
             None
         }
@@ -275,7 +278,7 @@ impl Facts {
             // The kernel answers probes, and the agent sends the packets that are missed.
             let is_known = self.cx.snapshot.node(node).is_some();
             let slow = (is_known && !self.components.probes.silence.is_silent(node)).then_some(
-                "its kernel answers through the overlay, so its agent is probably slow; check the load of that machine",
+                "its kernel answers through the overlay, so its agent is probably slow; check the load on that machine",
             );
             let member = self.cx.view.members.get(node)?;
             let doubt = self.refusal_by(member).or(self.unfinished_overlay(node)).or(slow);

@@ -65,9 +65,9 @@ impl Facts {
             };
             let ports = view.ports.iter().map(|port| format!("{}/{}", port.published, port.protocol));
             let harm = match ports.collect::<Vec<_>>().as_slice() {
-                _ if code == Code::ServiceOnLastResort => "new flows go to tasks on nodes that do not answer or are leaving, because it has no others".to_owned(),
-                [] => "no task takes new flows".to_owned(),
-                ports => format!("no task takes new flows at {}", shorten(ports, NAMED)),
+                _ if code == Code::ServiceOnLastResort => "new connections go to tasks on nodes that are unreachable or leaving, because it has no others".to_owned(),
+                [] => "no available tasks".to_owned(),
+                ports => format!("no available tasks for {}", shorten(ports, NAMED)),
             };
             let problem = service_problem(code, view, format!("{harm}: {}", self.outage_cause(view)));
             let has_tasks = snapshot.tasks_behind(view).next().is_some();
@@ -85,7 +85,7 @@ impl Facts {
             let reason = match self.reason(task) {
                 reason if !reason.is_empty() => reason,
                 _ if task.task.closed.is_empty() => "not attached yet".to_owned(),
-                _ => "it does not listen".to_owned(),
+                _ => "it is not listening".to_owned(),
             };
             format!(
                 "{} on {} ({reason})",
@@ -106,7 +106,7 @@ impl Facts {
         nodes.extend(downtime.iter().flat_map(|downtime| &downtime.last_nodes));
         let nodes: Vec<String> = nodes.iter().map(|node| snapshot.describe_node(node)).collect();
         match nodes.as_slice() {
-            [] => "no agent reports a task of it".to_owned(),
+            [] => "no agent reports any of its tasks".to_owned(),
             nodes => format!("its last task was on {}", shorten(nodes, NAMED)),
         }
     }
@@ -167,7 +167,7 @@ impl Facts {
         Some(service_problem(
             Code::ServiceOnCanary,
             view,
-            format!("its canaries stand in for it, because {cause}"),
+            format!("its canaries are serving its clients, because {cause}"),
         ))
     }
 

@@ -245,14 +245,14 @@ impl Facts {
         match view.state {
             _ if service == Some(None) => "its service is not declared".to_owned(),
             _ if view.standing == Standing::Lost => {
-                "its node does not answer; its connections were reset".to_owned()
+                "its node is unreachable; its connections were reset".to_owned()
             }
-            _ if view.standing == Standing::Silent => "its node does not answer".to_owned(),
+            _ if view.standing == Standing::Silent => "its node is unreachable".to_owned(),
             TaskState::Starting if first_check.is_some_and(|check| check.is_pending) => {
                 "it has not passed Docker's health check yet".to_owned()
             }
             TaskState::Starting if task.awaits_port => {
-                "it does not listen at a published port yet".to_owned()
+                "it is not listening on a published port yet".to_owned()
             }
             TaskState::Starting if checked => "not checked yet".to_owned(),
             TaskState::Starting if view.node == self.cx.snapshot.me => {
@@ -268,7 +268,7 @@ impl Facts {
             TaskState::Draining => match view.standing {
                 Standing::Leaving => "its node is leaving".to_owned(),
                 Standing::Unattended => {
-                    "its node's agent does not answer, and the task may have ended".to_owned()
+                    "its node's agent is unreachable, and the task may have exited".to_owned()
                 }
                 _ => "its node is draining".to_owned(),
             },

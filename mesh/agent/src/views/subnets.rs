@@ -24,7 +24,7 @@ impl Facts {
         }
         let remedy = match network.own_range {
             None => format!("move it with `portolan network move {}`", network.name),
-            Some(_) => "remove it from Docker, and create it with another --subnet".to_owned(),
+            Some(_) => "remove it from Docker and recreate it with a different --subnet".to_owned(),
         };
         let word = |(route, nodes): (Ipv4Network, Vec<&str>)| {
             let (subnet, nodes) = (network.subnet, named(&nodes));
@@ -75,7 +75,7 @@ impl Facts {
         (self.cx.snapshot.synced && present != given).then(|| {
             let observed = format!("ingress_subnet is {given}, but the cluster uses {present}");
             Problem::of_node(Code::IngressSubnetDiffers, observed).remedy(format!(
-                "change the key on this node, or the cluster with `portolan network move ingress {given}`"
+                "change the setting on this node, or change the cluster's subnet with `portolan network move ingress {given}`"
             ))
         })
     }

@@ -200,7 +200,7 @@ impl Facts {
             Some((seen, remedy)) => (format!(", and {seen}"), remedy),
             None => (
                 String::new(),
-                "`portolan netcheck` on a manager tells whether one runs there".to_owned(),
+                "`portolan netcheck` on a manager shows whether one is running there".to_owned(),
             ),
         };
         let observed = format!("it has no agent in this cluster{seen}");
@@ -224,9 +224,9 @@ impl Facts {
         let is_due =
             self.uptime >= JOIN_PERIOD && !managers.is_empty() && managers.iter().all(lacks_agent);
         is_due.then(|| {
-            let observed = "no manager has an agent in this cluster, so new services and changes of services are not served";
+            let observed = "no manager has an agent in this cluster, so new services and service updates are not picked up";
             Problem::new(Code::SwarmManagersWithoutAgent, Subject::cluster("Swarm"), observed).remedy(
-                "start an agent on a manager; Swarm runs no service on a drained one, so make one active with `docker node update --availability active`",
+                "start an agent on a manager; Swarm does not run services on a drained manager, so make one active with `docker node update --availability active`",
             )
         })
     }
@@ -272,9 +272,9 @@ impl Facts {
         let state = if self.is_crash_looping(view) {
             "its tasks keep exiting"
         } else if view.tasks.is_empty() {
-            "none of its tasks runs"
+            "none of its tasks is running"
         } else if self.count(view, TaskState::Starting) == view.tasks.len() {
-            "its last task has failed, and the next one is not ready"
+            "its last task failed, and the next one is not ready"
         } else {
             return None;
         };

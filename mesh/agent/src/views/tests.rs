@@ -41,7 +41,7 @@ fn a_well_node_has_a_member_down_and_nothing_else_to_say() {
     assert_eq!(
         status.problems,
         [
-            "member n3 (10.77.0.3): it has been down for 5 min, and no member reaches it; check its machine, its agent and its network"
+            "member n3 (10.77.0.3): it has been down for 5 min, and no member can reach it; check its machine, its agent and its network"
         ]
     );
     let ports: Vec<_> =
@@ -141,7 +141,7 @@ fn problems_stand_on_the_node_and_on_the_object() {
             "service web: *:8080/tcp: port 8080/tcp is held",
             "overlay: ingress: add route: EPERM",
             "task web.1: no such process",
-            "member n3 (10.77.0.3): it has been down for 5 min, and no member reaches it; check its machine, its agent and its network",
+            "member n3 (10.77.0.3): it has been down for 5 min, and no member can reach it; check its machine, its agent and its network",
             "DNS of network ingress on 10.208.1.1: cannot listen",
             "write /state: disk full",
         ]
@@ -401,7 +401,7 @@ fn a_name_that_leads_nowhere_has_its_reason() {
     let row = facts.services().remove(0);
     let vip = ("n7q7irht4zle".to_owned(), Ipv4Addr::new(10, 0, 1, 2));
     assert_eq!(row.vips, [vip]);
-    let nowhere = "containers cannot reach it by name, because none of its tasks runs";
+    let nowhere = "containers cannot reach it by name, because none of its tasks is running";
     assert_eq!(row.problems, [nowhere]);
 
     facts.components.forwarding.docker_vips =
@@ -476,7 +476,7 @@ fn a_task_says_why_it_is_not_in_rotation() {
 fn a_service_whose_tasks_all_fail_has_a_problem() {
     let failing = task("t1", Some("web"), 1, "10.208.1.2", TaskState::Unhealthy);
     let facts = facts_with(web(), failing);
-    let line = "no task takes new flows at 8080/tcp, 9090/udp: web.1 on n1 (failing its health check; `portolan tasks` on its node says why)";
+    let line = "no available tasks for 8080/tcp, 9090/udp: web.1 on n1 (failing its health check; `portolan tasks` on its node says why)";
     assert_eq!(facts.services()[0].problems, [line]);
     assert!(facts.status().problems.contains(&format!("service web: {line}")));
 }

@@ -18,7 +18,7 @@ impl Facts {
         let ports = self.unfiltered_ports(|service| has_bans || !service.restrictions().is_none());
         let problem = |node: &String| {
             let observed = format!(
-                "{CAUSE}, so Swarm's mesh applies no allow list, limit or ban at {}",
+                "{CAUSE}, so Swarm's mesh does not enforce allow lists, limits or bans on {}",
                 summary(&ports)
             );
             Problem::new(
@@ -39,7 +39,7 @@ impl Facts {
             node: node.clone(),
             ports: Vec::new(),
             problems: vec![format!(
-                "Swarm node {node}: {CAUSE}, so all clients reach {}; {}",
+                "Swarm node {node}: {CAUSE}, so any client can reach {}; {}",
                 summary(&ports),
                 Remedy::FilterDrainedNode
             )],

@@ -21,7 +21,7 @@ impl Facts {
             for port in &view.ports {
                 let (reason, fails) = match state {
                     ServiceState::ScaledToZero => ("its service is scaled to 0".to_owned(), false),
-                    ServiceState::Idle => ("its service has no task".to_owned(), false),
+                    ServiceState::Idle => ("its service has no tasks".to_owned(), false),
                     ServiceState::NoTask | ServiceState::OnLastResort => {
                         (format!("no task is healthy; {}", self.outage_cause(view)), true)
                     }

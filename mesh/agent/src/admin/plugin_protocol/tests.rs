@@ -72,7 +72,7 @@ fn unsupported_options_are_refused_with_a_remedy() {
         ("CreateNetwork", "[]", "20.10 or later"),
         ("CreateEndpoint", &bare, "--subnet"),
         ("Join", ENDPOINT, "SandboxKey"),
-        ("Migrate", "{}", "install the plugin of the agent's version"),
+        ("Migrate", "{}", "install the plugin that matches the agent's version"),
     ] {
         let error = parse(name, body).unwrap_err().to_string();
         assert!(error.contains(remedy), "{name}: {error}");

@@ -91,7 +91,7 @@ fn docker_has_some_seconds_to_replace_a_task() {
     assert_eq!(facts.outage(view), None);
     assert_eq!(
         facts.clone().with_long_downtime("web").outage(view).unwrap().observed,
-        "no task takes new flows at 80/tcp, 81/tcp, 80/udp: its last task was on n1"
+        "no available tasks for 80/tcp, 81/tcp, 80/udp: its last task was on n1"
     );
 }
 

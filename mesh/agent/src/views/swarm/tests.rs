@@ -126,12 +126,12 @@ fn a_service_without_tasks_is_a_problem_only_if_they_fail() {
         manager(named(task), &[], service, failure).services().remove(0).problems.join("\n")
     };
     let failing = problems(None, web(1, 0), Some("exit (1)"));
-    assert!(failing.starts_with("none of its tasks runs: exit (1); see `docker"), "{failing}");
-    let again = problems(Some(TaskState::Starting), web(1, 0), Some("exit (1)"));
     assert!(
-        again.starts_with("its last task has failed, and the next one is not ready"),
-        "{again}"
+        failing.starts_with("none of its tasks is running: exit (1); see `docker"),
+        "{failing}"
     );
+    let again = problems(Some(TaskState::Starting), web(1, 0), Some("exit (1)"));
+    assert!(again.starts_with("its last task failed, and the next one is not ready"), "{again}");
     assert_eq!(problems(None, web(1, 0), None), "");
     assert_eq!(problems(Some(TaskState::Draining), web(0, 1), None), "");
     let mut new = web(1, 1);
@@ -140,7 +140,7 @@ fn a_service_without_tasks_is_a_problem_only_if_they_fail() {
     let never_listens = named(Some(TaskState::Starting)).with_long_downtime("web");
     assert_eq!(
         manager(never_listens, &[], web(1, 1), None).services()[0].problems,
-        ["no task takes new flows: web.1 on n1 (not attached yet)"]
+        ["no available tasks: web.1 on n1 (not attached yet)"]
     );
 }
 
@@ -192,7 +192,7 @@ fn a_worker_says_if_no_manager_has_an_agent() {
             .status()
             .problems
             .concat()
-            .contains("new services and changes of services are not served")
+            .contains("new services and service updates are not picked up")
     };
     // n2 is alive, n3 is down, and n4 is no member.
     assert_eq!(
