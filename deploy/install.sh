@@ -10,16 +10,16 @@ usage() {
     cat <<END
 usage: sh install.sh [OPTION]...
 
-On the first node, give no options. It founds an encrypted cluster, and prints the command for the next node.
+On the first node, give no options. The script creates an encrypted cluster and prints the command for the next node.
 
   --from DIR|URL         where the packages are [default: the directory of this script]
-  --join-token TOKEN     join a cluster with the token that "portolan join-token" has printed there
-  --join HOST[:PORT]     a node of the cluster
-  --key KEY              the key of a cluster that has a shared one [default: the one in /etc/portolan/key, if any]
-  --advertise IP         the address at which the other nodes reach this one
-  --public-address IP    that address, if a provider or router translates it into the one of --advertise
-  --data-path-port PORT  the UDP port of the overlay, the same on all nodes
-  --no-encryption        leave the overlay of a new cluster in clear text
+  --join-token TOKEN     join a cluster with a token from "portolan join-token"
+  --join HOST[:PORT]     an existing node to join
+  --key KEY              the cluster's shared key, if it uses one [default: the one in /etc/portolan/key, if any]
+  --advertise IP         the address that other nodes use to reach this one
+  --public-address IP    the external address, if a provider or router translates it to the --advertise address
+  --data-path-port PORT  the overlay's UDP port, the same on all nodes
+  --no-encryption        do not encrypt the overlay of a new cluster
 END
 }
 
@@ -53,7 +53,7 @@ while [ $# -gt 0 ]; do
 " ;;
     --data-path-port) settings="${settings}data_path_port = $2
 " ;;
-    *) fail "there is no option $1; --help lists them" ;;
+    *) fail "unknown option $1; --help lists the options" ;;
     esac
     shift 2
 done
@@ -62,11 +62,11 @@ machine=$(uname -m)
 case $machine in
 x86_64) deb=amd64 ;;
 aarch64) deb=arm64 ;;
-*) fail "there are no packages for $machine; build Portolan from its source" ;;
+*) fail "there are no packages for $machine; build Portolan from source" ;;
 esac
 # An upgrade goes on. So does a machine without nft, whose agent then reports the lock.
 if [ ! -d /var/lib/portolan ] && nft -t list table inet firewalld 2>/dev/null | grep -q '^.flags .*owner'; then
-    fail "firewalld has locked its table, so Portolan cannot let its tasks' packets through. Run this, and try again:
+    fail "firewalld has locked its table, so Portolan cannot allow traffic to and from its tasks. Run this and try again:
     sed -i -e '/^NftablesTableOwner=/d' -e '1i NftablesTableOwner=no' /etc/firewalld/firewalld.conf && systemctl restart firewalld"
 fi
 
@@ -80,15 +80,15 @@ get() {
     case $from in
     http://* | https://*)
         download "$1" || fail "cannot download $from/$1"
-        download SHA256SUMS || fail "cannot download $from/SHA256SUMS to check $1: put that file beside the packages"
+        download SHA256SUMS || fail "cannot download $from/SHA256SUMS to check $1: put that file alongside the packages"
         ;;
     *)
-        cp "$from/$1" "$dir" || fail "say with --from where the packages are"
+        cp "$from/$1" "$dir" || fail "use --from to specify where the packages are"
         [ ! -e "$from/SHA256SUMS" ] || cp "$from/SHA256SUMS" "$dir" || fail "cannot read $from/SHA256SUMS"
         ;;
     esac
     [ ! -e "$dir/SHA256SUMS" ] || (cd "$dir" && sha256sum "$1" | grep -qxFf - SHA256SUMS) ||
-        fail "$from/$1 does not have the sum in SHA256SUMS, so nothing is installed: copy both files again from one release"
+        fail "$from/$1 does not match its checksum in SHA256SUMS, so nothing was installed: copy both files again from the same release"
     echo "$dir/$1"
 }
 # Runs apt-get, and waits up to ten minutes for its locks: a new machine often updates itself at its first boot. apt's own
@@ -98,7 +98,7 @@ apt_get() {
         status=0
         LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get "$@" 2>"$dir/errors" || status=$?
         if [ $status = 0 ] || ! grep -q 'Could not get lock' "$dir/errors"; then break; fi
-        [ "$try" != 1 ] || echo "Waiting for another program that uses apt or dpkg: $(grep -m 1 'Could not get' "$dir/errors")" >&2
+        [ "$try" != 1 ] || echo "Waiting for another process to release the apt or dpkg lock: $(grep -m 1 'Could not get' "$dir/errors")" >&2
         sleep 2
     done
     cat "$dir/errors" >&2
@@ -119,8 +119,8 @@ if command -v apt-get >/dev/null; then
     # apt reads packages as a user of its own.
     chmod 755 "$dir"
     # A fresh image has no lists of packages, or outdated ones.
-    apt_get update -qq || echo "apt-get update failed. Trying the lists of packages that this machine has." >&2
-    apt_get install -y "$package" || fail "apt cannot install the package: remove the cause above, and run this again"
+    apt_get update -qq || echo "apt-get update failed. Trying the existing package lists." >&2
+    apt_get install -y "$package" || fail "apt cannot install the package: fix the problem above and run this again"
 elif command -v dnf >/dev/null; then
     package=$(get "portolan_$machine.rpm")
     dnf install -y "$package"
@@ -134,7 +134,7 @@ else
     install -m 644 -t /etc/systemd/system "$dir"/portolan*.service
     mkdir -p /usr/local/share/licenses/portolan
     [ ! -d "$dir/licences" ] || cp -R "$dir/licences/." /usr/local/share/licenses/portolan
-    command -v nft >/dev/null || echo "Install nft, too: it closes the overlay to strangers." >&2
+    command -v nft >/dev/null || echo "Also install nft: it blocks overlay traffic from outside the cluster." >&2
 fi
 
 config=/etc/portolan.toml
@@ -148,7 +148,7 @@ elif [ -z "$token" ] && [ ! -e /etc/portolan/key ]; then
     fi
 fi
 if [ -e $config ]; then
-    echo "$config exists and stays as it is${token:+, except for the token}." >&2
+    echo "$config already exists and is left unchanged${token:+, except for the token}." >&2
 else
     settings="${settings}docker_vips = \"always\"
 ipv6_clients = \"auto\"
@@ -172,10 +172,10 @@ if [ -n "$token" ]; then
     chmod 600 $config
     printf 'join_token = "%s"\n%s\n' "$token" "$rest" >$config
 fi
-portolan check --config /etc/portolan.toml || fail "correct /etc/portolan.toml, and run this again"
+portolan check --config /etc/portolan.toml || fail "fix /etc/portolan.toml and run this again"
 
 if [ ! -d /run/systemd/system ]; then
-    echo "There is no systemd here. Start the agent with: portolan agent --config /etc/portolan.toml"
+    echo "systemd is not running on this machine. Start the agent with: portolan agent --config /etc/portolan.toml"
     [ -z "$founds" ] || [ -z "$encrypts" ] || echo "Then encrypt the overlay with: portolan encryption on"
     exit
 fi
@@ -187,16 +187,16 @@ if is_outdated; then
     # The agent gives the new program 30 s to check itself.
     for try in $(seq 60); do
         is_outdated || break
-        [ "$try" != 60 ] || fail "the agent still runs the earlier program: \`portolan status\` says why"
+        [ "$try" != 60 ] || fail "the agent is still running the old binary: \`portolan status\` says why"
         sleep 1
     done
 fi
 if ! systemctl enable --now portolan; then
     journalctl --no-pager -n 20 -u portolan >&2 || true
-    fail "the agent does not start: its last messages are above"
+    fail "the agent failed to start: its last log messages are above"
 fi
 if [ -n "$founds" ] && [ -n "$encrypts" ] && ! portolan encryption on >/dev/null; then
-    echo "The overlay is not encrypted. Remove the cause above, and run: portolan encryption on" >&2
+    echo "The overlay is not encrypted. Fix the problem above and run: portolan encryption on" >&2
 fi
 portolan status
 echo

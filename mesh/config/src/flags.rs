@@ -34,7 +34,7 @@ fn no_docker() -> Arg {
         .long(NO_DOCKER)
         .action(ArgAction::SetTrue)
         .conflicts_with(id(ConfigKey::Docker))
-        .help("Do not follow the Docker engine of this machine")
+        .help("Do not watch this machine's Docker engine")
 }
 
 fn keys() -> impl Iterator<Item = ConfigKey> {

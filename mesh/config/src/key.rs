@@ -76,53 +76,53 @@ keys! {
     Name: "name", Text, "NAME",
         "The node's name, unique in the cluster [default: the host name]";
     Advertise: "advertise", Text, "IP",
-        "The address at which other nodes reach this one [default: its only global address, IPv4 first]";
+        "The address that other nodes use to reach this one [default: its only global address, IPv4 first]";
     PublicAddress: "public_address", Text, "IP",
-        "The address that a router translates into this node's (1:1 NAT); other nodes dial it instead [default: none]";
+        "This node's external address behind 1:1 NAT; other nodes connect to it instead [default: none]";
     Zone: "zone", Text, "NAME",
-        "The node's zone, for services that prefer nearby tasks [default: its label zone in a Swarm]";
+        "The node's zone, for services that prefer nearby tasks [default: its zone label in a Swarm]";
     GossipPort: "gossip_port", Number, "PORT",
-        "UDP and TCP port of gossip [default: 7946, or 7948 next to Docker]";
+        "UDP and TCP port for gossip [default: 7946, or 7948 alongside Docker]";
     Join: "join", List, "HOST[:PORT],...",
         "Members to join, by address or name; none for the first node";
     JoinToken: "join_token", Text, "TOKEN",
         "Join with a token from `portolan join-token`, which also gives the cluster's name, ports and first member";
     NewCluster: "new_cluster", Switch, "BOOL",
-        "Found a cluster in which each node has its own key, unless this node has one already";
+        "Create a cluster in which each node has its own key, unless this node already belongs to one";
     KeyFile: "key_file", Text, "FILE",
         "File with the gossip keys, one per line; other users must not be able to access it (see `portolan keygen`)";
     Insecure: "insecure", Switch, "BOOL",
         "Allow gossip without a key: anyone who reaches the port can join";
     Cluster: "cluster", Text, "NAME",
-        "The cluster's name; nodes of other clusters are rejected [default: portolan]";
+        "The cluster's name; nodes from other clusters are rejected [default: portolan]";
     StateDir: "state_dir", Text, "DIR",
-        "Directory for the state that survives a restart [default: /var/lib/portolan]";
+        "Directory for persistent state [default: /var/lib/portolan]";
     Socket: "socket", Text, "PATH",
         "The agent's admin socket [default: /run/portolan/portolan.sock]";
     Http: "http", Text, "IP:PORT",
-        "Address of metrics, health checks and the status page [default: 127.0.0.1:7947]";
+        "Listen address for metrics, health checks and the status page [default: 127.0.0.1:7947]";
     HttpShowClients: "http_show_clients", Switch, "BOOL",
-        "Show the addresses of clients on the status page to every browser, not only on loopback [default: false]";
+        "Show client addresses on the status page to every browser, not only on loopback [default: false]";
     DataPathPort: "data_path_port", Number, "PORT",
-        "UDP port of the overlay, the same on all nodes [default: 4789, or 4799 next to Docker]";
+        "UDP port for the overlay, the same on all nodes [default: 4789, or 4799 alongside Docker]";
     WireguardPort: "wireguard_port", Number, "PORT",
-        "UDP port of WireGuard, for `portolan encryption on` [default: 7949]";
+        "WireGuard's UDP port, for `portolan encryption on` [default: 7949]";
     IngressSubnet: "ingress_subnet", Text, "IP/BITS",
         "Subnet of the ingress network in a new cluster [default: 10.208.0.0/12, or another that no node uses]";
     IngressCalls: "ingress_calls", Text, "allow|deny",
         "Whether this node's tasks may call and be called over the ingress network [default: deny for Swarm tasks, otherwise allow]";
     AddressCommand: "address_command", Text, "FILE",
-        "Program that leads a floating address of the mode command to this node; it gets the address and the node's name";
+        "Program that routes a command-mode floating address to this node; it is called with the address and the node's name";
     Stack: "stack", List, "FILE",
-        "Stack file to apply at the start; can be repeated";
+        "Stack file to apply at startup; can be repeated";
     Docker: "docker", TextOrSwitch, "PATH",
-        "Follow the Docker engine at this socket [default: /var/run/docker.sock, if it exists]";
+        "Watch the Docker engine at this socket [default: /var/run/docker.sock, if it exists]";
     DockerVips: "docker_vips", Text, "WHEN",
         "When to serve the virtual addresses of Docker's overlay networks: auto (without IPVS) or always [default: auto]";
     Ipv6Clients: "ipv6_clients", Text, "WHEN",
         "Which tasks see the addresses of IPv6 clients: declared (services with `ipv6: true`) or auto (also tasks that listen on [::]) [default: declared]";
     Hold: "hold", Text, "TIME",
-        "How long new TCP clients wait while a service has lost its last task, unless the service has the option `hold` [default: 0]";
+        "How long new TCP clients wait after a service loses its last task, unless the service sets the `hold` option [default: 0]";
     Labels: "labels", Text, "SOURCE",
         "Sources of portolan.* labels: containers, images (includes containers) or off [default: containers]";
     IgnoredLabels: "ignored_labels", List, "LABEL,...",
@@ -132,27 +132,27 @@ keys! {
     BpfDir: "bpf_dir", Text, "DIR",
         "Directory for the fast path's pinned programs and maps [default: /sys/fs/bpf/portolan]";
     FastPathFlows: "fast_path_flows", Number, "N",
-        "Number of established flows that the fast path can keep [default: 262144]";
+        "Maximum number of established flows in the fast path [default: 262144]";
     DirectServerReturn: "direct_server_return", Switch, "BOOL",
-        "Let tasks' replies leave directly to the client, not through the node that it reached [default: false]";
+        "Send tasks' replies directly to the client, not through the node it connected to [default: false]";
     PortTests: "port_tests", Switch, "BOOL",
         "Test the published TCP ports and their tasks in the background, with SYNs that open no connection [default: true]";
     TaskMetrics: "task_metrics", Switch, "BOOL",
-        "Export the metrics of traffic for each task; with false, only their sum for each port [default: true]";
+        "Export per-task traffic metrics; if false, export only per-port totals [default: true]";
     Map: "map", Switch, "BOOL",
-        "Count the connections of containers for `portolan map` [default: true]";
+        "Count container connections for `portolan map` [default: true]";
     DnsUpstream: "dns_upstream", List, "IP[:PORT],...",
         "DNS servers for names outside Portolan [default: those in /etc/resolv.conf]";
     DnsPort: "dns_port", Number, "PORT",
-        "Port of DNS on the gateway addresses [default: 53]";
+        "DNS port on the gateway addresses [default: 53]";
     DnsAddress: "dns_address", Text, "IP|none",
         "Address of this node's DNS server for containers, for `docker run --dns` [default: 169.254.77.53]";
     LogFormat: "log_format", Text, "FORMAT",
-        "Format of log lines: text or json [default: text]";
+        "Log format: text or json [default: text]";
     Log: "log", Text, "FILTER",
         "Log level, or directives such as info,portolan_gossip=debug [default: info]";
     MaxConnections: "max_connections", Number, "N",
-        "TCP connections, and as many UDP flows, that the relay carries at once; it refuses more [default: 100000]";
+        "Maximum concurrent TCP connections in the relay, and the same number of UDP flows; any more are refused [default: 100000]";
 }
 
 impl ConfigKey {

@@ -43,7 +43,7 @@ pub(crate) fn check_key_file(machine: &impl Machine, file: &Path) -> Result<(), 
     })?;
     if mode & 0o007 != 0 {
         return Err(Fault::new(
-            format!("every user of the machine can access {shown} (mode {:03o})", mode & 0o777),
+            format!("every user on this machine can access {shown} (mode {:03o})", mode & 0o777),
             format!("run `chmod 600 {shown}`"),
         ));
     }

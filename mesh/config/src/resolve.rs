@@ -162,7 +162,7 @@ impl Reader {
         if config.new_cluster && (config.join_token.is_some() || config.key_file.is_some()) {
             self.conflict(
                 &[ConfigKey::NewCluster],
-                "a node with a join token or a key file has a cluster already".to_owned(),
+                "a node with a join token or a key file already belongs to a cluster".to_owned(),
                 "give only one of them, and use `portolan identity on` for a cluster with a shared key",
             );
         }
@@ -175,7 +175,7 @@ impl Reader {
             self.conflict(
                 &[KeyFile, Advertise, Insecure, ConfigKey::JoinToken, ConfigKey::NewCluster],
                 format!(
-                    "not given, but other machines can reach {advertise}, and without a key any of them \
+                    "not set, but other machines can reach {advertise}, and without a key any of them \
                      could join"
                 ),
                 "give --new-cluster on the first node and --join-token on the others, or create a key with \
@@ -226,7 +226,7 @@ impl Reader {
         }
         let host = machine.host_name().unwrap_or_default();
         value::name(&host).unwrap_or_else(|fault| {
-            let message = format!("not given, and the host name is not valid: {}", fault.message);
+            let message = format!("not set, and the host name is not valid: {}", fault.message);
             self.report(ConfigKey::Name, Fault::new(message, "choose a name with --name"));
             host
         })
@@ -289,13 +289,13 @@ impl Reader {
             return *first;
         }
         let message = if candidates.is_empty() {
-            "not given, and this machine has no address that other nodes could reach".to_owned()
+            "not set, and this machine has no address that other nodes could reach".to_owned()
         } else {
             let shown: Vec<_> =
                 candidates.iter().map(|(interface, ip)| format!("{ip} ({interface})")).collect();
-            format!("not given, and this machine has several addresses: {}", shown.join(", "))
+            format!("not set, and this machine has several addresses: {}", shown.join(", "))
         };
-        let remedy = "use --advertise to give the address that other nodes reach";
+        let remedy = "use --advertise to give the address that other nodes can reach";
         self.report(ConfigKey::Advertise, Fault::new(message, remedy));
         placeholder
     }

@@ -173,7 +173,7 @@ fn all_problems_come_at_once_each_with_its_place_and_remedy() {
              /sys/fs/bpf/portolan",
             "--log: 'inof' is not a log level; did you mean info?",
             "--max-connections: '-1' is not a valid limit; give a whole number, at least 1",
-            "key_file: not given, but other machines can reach 10.0.0.5, and without a key any of them could \
+            "key_file: not set, but other machines can reach 10.0.0.5, and without a key any of them could \
              join; give --new-cluster on the first node and --join-token on the others, or create a key with \
              `portolan keygen FILE`, copy it to every node and name it with \
              --key-file, or allow gossip without a key with --insecure",
@@ -197,7 +197,7 @@ fn the_key_file_is_a_key_file_and_closed_to_others() {
     assert_eq!(
         found,
         [
-            "p.toml:1: key_file: every user of the machine can access /open (mode 644); run `chmod 600 /open`"
+            "p.toml:1: key_file: every user on this machine can access /open (mode 644); run `chmod 600 /open`"
         ]
     );
     assert!(problems("key_file = '/gone'")[0].ends_with("create it with `portolan keygen /gone`"));
@@ -223,8 +223,8 @@ fn an_address_is_chosen_only_if_there_is_one() {
     let two = resolve_with(&[("eth0", "10.0.0.5"), ("eth1", "10.1.0.5")]);
     assert_eq!(
         two.expect_err("two")[0].to_string(),
-        "advertise: not given, and this machine has several addresses: 10.0.0.5 (eth0), 10.1.0.5 (eth1); \
-         use --advertise to give the address that other nodes reach"
+        "advertise: not set, and this machine has several addresses: 10.0.0.5 (eth0), 10.1.0.5 (eth1); \
+         use --advertise to give the address that other nodes can reach"
     );
     let none = resolve_with(&[("lo", "127.0.0.1"), ("eth0", "169.254.1.1")]);
     assert!(none.expect_err("none")[0].message.contains("no address"));

@@ -52,7 +52,7 @@ pub(crate) fn unicast(text: &str) -> Parsed<IpAddr> {
         )
     })?;
     let why = if address.is_unspecified() {
-        "stands for all addresses, so other nodes cannot connect to it"
+        "is the wildcard address, so other nodes cannot connect to it"
     } else if address.is_multicast() {
         "is a multicast address"
     } else if matches!(address, IpAddr::V4(v4) if v4.is_broadcast()) {
@@ -99,7 +99,7 @@ pub(crate) fn listen(text: &str) -> Parsed<SocketAddr> {
         let remedy = match text.parse::<IpAddr>() {
             Ok(IpAddr::V6(address)) => format!("add the port: [{address}]:7947"),
             Ok(address) => format!("add the port: {address}:7947"),
-            Err(_) => "give address and port, such as 127.0.0.1:7947 or [::1]:7947".to_owned(),
+            Err(_) => "give an address and port, such as 127.0.0.1:7947 or [::1]:7947".to_owned(),
         };
         Fault::new(format!("{} is not an address with a port", quoted(text)), remedy)
     })
@@ -180,7 +180,7 @@ fn bare_ip(text: &str) -> Option<IpAddr> {
 /// Parses a path.
 pub(crate) fn path(text: &str) -> Parsed<PathBuf> {
     if text.is_empty() || text.contains('\0') {
-        return Err(Fault::new("the path is empty or has a zero byte", "give a path"));
+        return Err(Fault::new("the path is empty or contains a NUL byte", "give a path"));
     }
     Ok(text.into())
 }
@@ -205,7 +205,7 @@ pub(crate) fn socket(text: &str) -> Parsed<PathBuf> {
     if text.len() > LONGEST {
         return Err(Fault::new(
             format!(
-                "the path has {} bytes, but that of a unix socket has at most {LONGEST}",
+                "the path is {} bytes long, but a unix socket path is limited to {LONGEST}",
                 text.len()
             ),
             "give a shorter path",
@@ -330,7 +330,7 @@ pub(crate) fn log(text: &str) -> Parsed<String> {
     }
     // Version 0.3.23 of the library panics at some other characters.
     if !text.is_ascii() {
-        return Err(Fault::new(format!("{} has unusual characters", quoted(text)), EXAMPLE));
+        return Err(Fault::new(format!("{} contains invalid characters", quoted(text)), EXAMPLE));
     }
     tracing_subscriber::EnvFilter::try_new(text)
         .map(|_| text.to_owned())

@@ -68,7 +68,7 @@ pub enum EngineError {
     )]
     NoEngine(PathBuf),
     /// The engine refused a request.
-    #[error("the Docker engine refuses {path} ({status}): {message}")]
+    #[error("the Docker engine refused {path} ({status}): {message}")]
     Refused {
         /// The requested path.
         path: String,
@@ -78,7 +78,7 @@ pub enum EngineError {
         message: String,
     },
     /// The engine did not answer in time.
-    #[error("the Docker engine has not answered {path} for {} s", .after.as_secs())]
+    #[error("the Docker engine did not answer {path} within {} s", .after.as_secs())]
     Silent {
         /// The requested path.
         path: String,
@@ -134,10 +134,10 @@ fn unreachable_because(error: &io::Error) -> String {
                 .to_owned()
         }
         io::ErrorKind::ConnectionRefused => {
-            format!("nothing listens on the socket; {}", Remedy::StartDocker)
+            format!("nothing is listening on the socket; {}", Remedy::StartDocker)
         }
         io::ErrorKind::PermissionDenied => {
-            "permission denied; run the agent as root, or as a member of the group docker"
+            "permission denied; run the agent as root, or as a member of the docker group"
                 .to_owned()
         }
         _ => error.to_string(),

@@ -291,7 +291,7 @@ fn complain_of_the_engine(observed: &Observed, findings: &mut Vec<Finding>) {
             &format!("{} {name}", object.kind),
             "",
             &format!("the Docker engine sent invalid data: {}", object.reason),
-            "report this to the Portolan project with the output of `docker inspect`; meanwhile Portolan uses the last valid data",
+            "report this to the Portolan project with the output of `docker inspect`; in the meantime, Portolan uses the last valid data",
         ));
     }
     let Some(swarm) = &observed.engine.swarm else {
@@ -301,10 +301,10 @@ fn complain_of_the_engine(observed: &Observed, findings: &mut Vec<Finding>) {
         "active" => return,
         "locked" => "unlock it with `docker swarm unlock`",
         _ => {
-            "see `docker info`; meanwhile Portolan serves the services that it last read from the Swarm"
+            "see `docker info`; in the meantime, Portolan serves the services that it last read from the Swarm"
         }
     };
     let why = if swarm.error.is_empty() { String::new() } else { format!(": {}", swarm.error) };
-    let message = format!("the Swarm state of this node is {}{why}", swarm.state);
+    let message = format!("this node's Swarm state is {}{why}", swarm.state);
     findings.push(Finding::new(None, "docker", "", &message, remedy));
 }

@@ -124,7 +124,7 @@ impl Watcher {
             loop {
                 let lost = self.follow(&mut memory, &mut retry).await;
                 let reason = reason(&lost);
-                tracing::debug!(reason, "cannot follow the Docker engine");
+                tracing::debug!(reason, "cannot watch the Docker engine");
                 self.set_link(if lost.finds_no_socket() {
                     EngineLink::Absent(reason)
                 } else {

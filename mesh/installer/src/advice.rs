@@ -45,7 +45,7 @@ pub(super) async fn warnings(
     warnings.sort();
     if warnings.len() > SHOWN {
         let more = warnings.split_off(SHOWN).len();
-        warnings.push(format!("there is similar advice for {more} more; `portolan explain SERVICE` shows it after the installation"));
+        warnings.push(format!("similar advice applies to {more} more; `portolan explain SERVICE` shows it after the installation"));
     }
     warnings
 }
@@ -55,7 +55,7 @@ pub(super) fn host_mode_hint(observed: &Observed) -> Option<String> {
     let is_web = |port: &SwarmPort| port.host && [80, 443].contains(&port.published);
     let proxy = observed.services.iter().find(|service| service.ports.iter().any(is_web))?;
     Some(format!(
-        "Service {} publishes HTTP in host mode, so only the nodes of its tasks answer. In ingress mode all nodes answer, and the fast path keeps the client's address: see docs/deployments.md#move-a-proxy-to-ingress-mode.",
+        "Service {} publishes HTTP in host mode, so only the nodes that run its tasks answer. In ingress mode all nodes answer, and the fast path keeps the client's address: see docs/deployments.md#move-a-proxy-to-ingress-mode.",
         printable(&proxy.name)
     ))
 }

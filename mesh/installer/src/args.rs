@@ -13,13 +13,13 @@ pub(super) const DEFAULT_ENGINE: &str = "/var/run/docker.sock";
 pub enum SwarmCommand {
     /// Run an agent on every node, or upgrade or repair the agents. Run this on a manager
     #[command(
-        after_help = "Checks every node first, and changes nothing if one lacks the image or closes Portolan's ports. \
-                      Running it again is harmless.\n\n\
+        after_help = "Checks every node first, and changes nothing if one lacks the image or blocks Portolan's ports. \
+                      It is safe to run again.\n\n\
                       Examples: portolan swarm install --ssh --encryption auto\n          \
                       docker run --rm -v /var/run/docker.sock:/var/run/docker.sock IMAGE swarm install"
     )]
     Install(InstallArgs),
-    /// Give the ports back to Swarm's mesh, and remove Portolan from every node. Run this on a manager
+    /// Return the ports to Swarm's mesh and remove Portolan from every node. Run this on a manager
     #[command(after_help = "Example: portolan swarm uninstall")]
     Uninstall(UninstallArgs),
     /// Do one node's part of an installation or a removal
@@ -35,19 +35,19 @@ pub struct InstallArgs {
     /// Copy the image over ssh to the nodes that lack this build, as this user [default: as ssh is configured]
     #[arg(long, value_name = "USER", num_args = 0..=1, default_missing_value = "", value_parser = user)]
     pub(super) ssh: Option<String>,
-    /// Take over only these services, and later ones with the label portolan.enable=true [default: as installed, or all]
+    /// Take over only these services, and future ones with the label portolan.enable=true [default: as installed, or all]
     #[arg(long, value_name = "SERVICE", num_args = 1.., value_delimiter = ',')]
     pub(super) only: Vec<String>,
     /// Take over all services, after an installation with --only
     #[arg(long, conflicts_with = "only")]
     pub(super) all: bool,
-    /// Install even if a node's firewall seems to close Portolan's ports
+    /// Install even if a node's firewall seems to block Portolan's ports
     #[arg(long)]
     pub(super) ignore_firewall: bool,
-    /// Whether to encrypt the overlay. In a new installation, auto encrypts if a node has a public address or a Docker network is encrypted; later it only advises. To decrypt a running cluster, use `portolan encryption off` [default: as installed, or on]
+    /// Whether to encrypt the overlay. In a new installation, auto encrypts if a node has a public address or a Docker network is encrypted; on later runs it only gives advice. To turn encryption off in a running cluster, use `portolan encryption off` [default: as installed, or on]
     #[arg(long, value_name = "WHEN")]
     encryption: Option<Mode>,
-    /// Leave the overlay of a new installation in clear text, like --encryption off
+    /// Do not encrypt the overlay in a new installation; same as --encryption off
     #[arg(long, conflicts_with = "encryption")]
     no_encryption: bool,
     /// In a new installation, let all nodes share one key instead of giving each its own
@@ -73,7 +73,7 @@ pub(super) enum Mode {
 pub struct UninstallArgs {
     #[command(flatten)]
     pub(super) target: Target,
-    /// The time for open connections to end, while Swarm's mesh already gets the new ones
+    /// How long to let open connections finish while Swarm's mesh takes the new ones
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = duration)]
     pub(super) drain: Duration,
 }
@@ -84,16 +84,16 @@ pub(super) struct Target {
     /// Only check the nodes, and print what would happen
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Portolan's image [default: that of this container, of the installation, or of this version]
+    /// Portolan's image [default: this container's image, the installed image, or this version's image]
     #[arg(long, value_name = "NAME", value_parser = image)]
     pub(super) image: Option<String>,
-    /// Send the credentials of `docker login` for the image's registry to the nodes
+    /// Send your `docker login` credentials for the image's registry to the nodes
     #[arg(long)]
     pub(super) with_registry_auth: bool,
-    /// Give up when no node has made progress for this time
+    /// Give up when no node has made progress for this long
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration)]
     pub(super) timeout: Duration,
-    /// The socket of the manager's engine [default: that in $DOCKER_HOST, or /var/run/docker.sock]
+    /// The manager's Docker socket [default: from $DOCKER_HOST, or /var/run/docker.sock]
     #[arg(long, value_name = "PATH")]
     #[expect(clippy::doc_markdown, reason = "this is help for a terminal")]
     docker: Option<PathBuf>,
@@ -111,7 +111,7 @@ pub enum Step {
         #[arg(long, num_args = 0..)]
         peers: Vec<IpAddr>,
     },
-    /// Wait for the node's agent and report its state. Install the boot unit, and on a manager the program
+    /// Wait for the node's agent and report its state. Install the boot unit, and on a manager the binary
     Report {
         /// The tasks whose agents are about to be replaced
         #[arg(long, num_args = 0..)]
@@ -120,35 +120,35 @@ pub enum Step {
         #[arg(long, num_args = 0..)]
         peers: Vec<IpAddr>,
     },
-    /// Turn on the encryption of the overlay
+    /// Turn on overlay encryption
     Encrypt,
-    /// Turn off the encryption of Docker's networks
+    /// Turn off encryption on Docker's networks
     Decrypt,
     /// Move the agents from the shared key to identities
     Identities,
     /// Restrict the workers
     Restrict,
-    /// Mend the node's identity
+    /// Repair the node's identity
     Repair {
         /// The orders, as JSON
         orders: String,
     },
-    /// Make the agent start again without its state, on some nodes
+    /// Restart the agent without its state, on some nodes
     Reset {
         /// The ids of the nodes
         nodes: Vec<String>,
     },
-    /// Install the program
+    /// Install the binary
     Program,
     /// Clean the node if it leaves its Swarm before another agent starts
     Cleanup {
-        /// The task of the present agent
+        /// The current agent's task
         #[arg(long)]
         after: String,
     },
     /// Test the published ports of all nodes
     Ports,
-    /// Wait for the end of the node's agent, and leave new connections to Swarm's mesh
+    /// Wait for the node's agent to stop, and leave new connections to Swarm's mesh
     Release,
     /// Remove everything that the agent and the installation left on the node
     Clean,
@@ -185,7 +185,7 @@ fn image(text: &str) -> Result<String, String> {
     if begins_well && text.chars().all(is_allowed) && !text.contains("..") {
         return Ok(text.to_owned());
     }
-    Err("not the name of an image; give one such as registry.example.com/portolan:0.6.0".to_owned())
+    Err("not a valid image name; use one such as registry.example.com/portolan:0.6.0".to_owned())
 }
 
 fn program(text: &str) -> Result<String, String> {
@@ -197,7 +197,7 @@ fn program(text: &str) -> Result<String, String> {
 
 fn user(text: &str) -> Result<String, String> {
     if text.starts_with('-') || text.contains(|c: char| c.is_whitespace() || c.is_control()) {
-        return Err("not the name of a user; give one such as root".to_owned());
+        return Err("not a valid user name; use one such as root".to_owned());
     }
     Ok(text.to_owned())
 }

@@ -78,7 +78,7 @@ fn unit(state_dir: &str) -> Result<String> {
         |letter: char| letter.is_whitespace() || letter.is_control() || "\"'\\%$;".contains(letter);
     ensure!(
         state_dir.starts_with('/') && !state_dir.contains(needs_quoting),
-        "a unit cannot name the path of the volume {VOLUME}, {state_dir:?}"
+        "the path of volume {VOLUME}, {state_dir:?}, cannot be used in a systemd unit"
     );
 
     let command = format!(

@@ -86,7 +86,7 @@ impl Image {
                     "this node does not have the image {name}, and its registry says: {error}; check the name in --image, or run `docker login` and add --with-registry-auth"
                 ),
                 None => bail!(
-                    "this node does not have the image {name}; build it with `make image`, load a release's with `docker load -i portolan-image_{}.tar`, or name one in a registry with --image",
+                    "this node does not have the image {name}; build it with `make image`, load a release image with `docker load -i portolan-image_{}.tar`, or name one in a registry with --image",
                     std::env::consts::ARCH
                 ),
             }

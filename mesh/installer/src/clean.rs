@@ -173,11 +173,14 @@ pub(super) async fn end_of_agent(engine: &Control, config: &Config) -> Result<()
     while !agents(engine).await?.is_empty() {
         ensure!(
             begin.elapsed() < REMOVAL_TIMEOUT,
-            "the agent still runs; `docker ps -f name={SERVICE}` shows its container"
+            "the agent is still running; `docker ps -f name={SERVICE}` shows its container"
         );
         sleep(POLL_INTERVAL).await;
     }
-    ensure!(!is_answered(config), "another agent runs here; stop it with `portolan leave --clean`");
+    ensure!(
+        !is_answered(config),
+        "another agent is running on this node; stop it with `portolan leave --clean`"
+    );
     Ok(())
 }
 

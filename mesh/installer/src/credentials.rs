@@ -29,12 +29,12 @@ pub(super) async fn of_image(image: &str) -> Result<String> {
         Some(helper) if !helper.is_empty() => {
             let asked = tokio::time::timeout(HELPER_TIMEOUT, from_helper(helper, server)).await;
             asked.ok().flatten().with_context(|| {
-                format!("docker-credential-{helper} gives no credentials for {server}; run `docker login {server}`")
+                format!("docker-credential-{helper} returned no credentials for {server}; run `docker login {server}`")
             })?
         }
         _ => from_file(&config, server).with_context(|| {
             format!(
-                "{} has no credentials for {server}; run `docker login {server}`, and give a container the file with `-v ~/.docker:/docker:ro -e DOCKER_CONFIG=/docker`",
+                "{} has no credentials for {server}; run `docker login {server}`, and if this command runs in a container, mount the file with `-v ~/.docker:/docker:ro -e DOCKER_CONFIG=/docker`",
                 file.display()
             )
         })?,

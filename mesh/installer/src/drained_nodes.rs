@@ -26,7 +26,7 @@ pub(super) fn warning(
 
     (!drained.is_empty() && !ports.is_empty()).then(|| {
         format!(
-            "Warning: Swarm runs no agent on drained nodes ({drained}). Unless the installer has set up the boot unit there before, these restricted ports are open to all clients there, at the latest after a reboot: {}. To close them on a node, {}.",
+            "Warning: Swarm runs no agent on drained nodes ({drained}). Unless the boot unit is already installed there, these restricted ports are open to all clients on those nodes, or will be after a reboot: {}. To close them on a node, {}.",
             shorten(&ports, NAMED_PORTS),
             Remedy::FilterDrainedNode.text_for(Deployment::Service)
         )

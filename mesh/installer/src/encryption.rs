@@ -76,7 +76,7 @@ pub(super) async fn turn_on(
     say(match attempt {
         Attempt::Encrypted => "The overlay is encrypted with WireGuard",
         Attempt::Impossible => {
-            "The overlay is not encrypted. Remove these causes, and run `portolan encryption on`:"
+            "The overlay is not encrypted. Fix these problems and run `portolan encryption on`:"
         }
         Attempt::Unfinished => "The overlay is not encrypted on all nodes yet:",
     });
@@ -85,10 +85,10 @@ pub(super) async fn turn_on(
     }
     if attempt == Attempt::Encrypted {
         say(
-            "Traffic between services is not: `portolan encryption on --docker` encrypts Docker's networks too.",
+            "Traffic between services is not encrypted: `portolan encryption on --docker` encrypts Docker's networks too.",
         );
         say(
-            "It then has the speed of WireGuard, and a node that boots reaches no other one until its agent runs.",
+            "That traffic is then limited to WireGuard's speed, and a rebooted node cannot reach other nodes until its agent starts.",
         );
     }
     Ok(attempt)
@@ -101,13 +101,13 @@ pub(super) async fn open_docker(
     node: &Node,
     timeout: Duration,
 ) -> Result<()> {
-    say("Returning Docker's networks to clear text");
+    say("Turning off encryption on Docker's networks");
     let mut spec = spec.clone();
     spec.place_on(&node.id);
     for (node, done) in job::run::<bool>(manager, &spec, ("decrypt", &[]), &[node], timeout).await?
     {
         if let Err(reason) = done {
-            node.say(&format!("Docker's networks may pause until all nodes are clean: {reason}"));
+            node.say(&format!("traffic on Docker's networks may be interrupted until all nodes are cleaned up: {reason}"));
         }
     }
     Ok(())

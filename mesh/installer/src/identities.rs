@@ -41,11 +41,11 @@ pub(super) async fn switch(
                 say("Each node has its own key, and `docker node rm` removes it");
             }
             Ok(unplaced) => say(&format!(
-                "Each node has its own key, but `docker node rm` does not remove {} yet; `portolan status` shows there why",
+                "Each node has its own key, but `docker node rm` does not remove {} yet; run `portolan status` there to see why",
                 unplaced.join(", ")
             )),
             Err(reason) => bail!(
-                "the agents run, but still with the shared key: {reason}; run the command again, or `portolan identity on` on a manager"
+                "the agents are running, but still use the shared key: {reason}; run the command again, or `portolan identity on` on a manager"
             ),
         }
     }
@@ -60,7 +60,7 @@ pub(super) async fn step(client: Client) -> Result<Vec<String>> {
     let begin = Instant::now();
     loop {
         let list: IdentityList = client.get("/v1/identity").await?;
-        ensure!(!list.accepts_shared_key, "an agent has stopped during the move to identities");
+        ensure!(!list.accepts_shared_key, "an agent stopped during the switch to identities");
         let unplaced = list.nodes.into_iter().filter(|row| row.swarm_node.is_none());
         let unplaced: Vec<String> = unplaced.map(|row| row.name).collect();
         if unplaced.is_empty() || begin.elapsed() > NODE_ID_TIMEOUT {
@@ -77,7 +77,7 @@ pub(super) async fn restrict(
     nodes: &[&Node],
     timeout: Duration,
 ) -> Result<()> {
-    let failure = "the agents run, but the workers are not restricted";
+    let failure = "the agents are running, but the workers are not restricted";
     let Some(signer) = nodes.iter().find(|node| node.is_manager) else {
         bail!(
             "{failure}, because no manager runs one; make a manager active, and run the command again"
@@ -90,10 +90,10 @@ pub(super) async fn restrict(
     {
         let Signed { unconfirmed, .. } =
             outcome.map_err(|reason| anyhow!("{failure}: {reason}"))?;
-        say("Only managers change services and settings");
+        say("Only managers can change services and settings");
         if !unconfirmed.is_empty() {
             say(&format!(
-                "These nodes follow when they next reach a manager: {}",
+                "These nodes will be updated when they next reach a manager: {}",
                 unconfirmed.join(", ")
             ));
         }

@@ -56,7 +56,9 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let lacking = outcomes.iter().filter(|(_, it)| it.as_ref().is_ok_and(|it| it.lacks_ipvs));
     let lacking = names(lacking.map(|(node, _)| *node));
     if !args.only.is_empty() && !lacking.is_empty() {
-        given_back.push(format!("IPVS is not loaded on {lacking}, so the ports that are left to Swarm's mesh do not answer there"));
+        given_back.push(format!(
+            "IPVS is not loaded on {lacking}, so ports left to Swarm's mesh are unreachable there"
+        ));
     }
     let plan = preflight::judge(args, (&spec, &image), (&nodes, outcomes.clone()), &running);
     let checked = |node: &Node| outcomes.iter().find(|(it, _)| it.id == node.id)?.1.as_ref().ok();
@@ -65,7 +67,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     if args.target.dry_run {
         let restrictions = restrictions::closures(&swarm.0, &swarm.1)
             .into_iter()
-            .map(|line| format!("This restriction would hold: {line}"))
+            .map(|line| format!("This restriction would be enforced: {line}"))
             .collect();
         let spec = &wanted_spec(
             old.as_ref(),
@@ -79,7 +81,7 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         let verdict = plan.and_then(|plan| {
             ensure!(
                 plan.faulty.is_empty(),
-                "no agent would run on {}; remove the causes above",
+                "no agent would run on {}; fix the problems above",
                 names(plan.faulty)
             );
             Ok(())
@@ -166,17 +168,17 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
     let failed = fit.iter().filter(|node| !reports.contains_key(&node.id));
     let failed = names(failed.chain(&plan.faulty).copied());
     let back = if installed.is_some() {
-        format!("`docker service rollback {SERVICE}` goes back to the last version")
+        format!("`docker service rollback {SERVICE}` restores the previous version")
     } else {
         "`portolan swarm uninstall` removes Portolan".to_owned()
     };
     ensure!(
         failed.is_empty(),
-        "no new agent runs on {failed}; remove the causes above and run the command again; {back}"
+        "the new agent is not running on {failed}; fix the problems above and run the command again; {back}"
     );
     ensure!(
         cut_off.is_empty(),
-        "packets of other agents do not reach {}; remove the causes above, and check with `portolan netcheck`",
+        "packets from other agents do not reach {}; fix the problems above and check with `portolan netcheck`",
         names(cut_off)
     );
     say("");
@@ -201,23 +203,23 @@ pub(super) async fn run(mut manager: Manager, args: &InstallArgs) -> Result<()> 
         && fit.iter().any(|node| !node.is_manager)
     {
         say(
-            "A worker's agent may change any service. To leave that to managers, add --restrict-workers",
+            "Agents on workers can change any service. To allow only managers to do that, add --restrict-workers",
         );
     }
     let runs = format!("Portolan runs on {} of {}", reports.len(), count(nodes.len(), "node"));
     ensure!(
         attempt != Some(Attempt::Unfinished),
-        "{runs}, but the switch to encryption has not finished; run the command again, or with --encryption off to stay in clear text"
+        "{runs}, but the switch to encryption has not finished; run the command again, or run it with --encryption off to stay unencrypted"
     );
     ensure!(
         choice.mode != Some(Mode::On) || !is_due || attempt == Some(Attempt::Encrypted),
-        "{runs}, but the overlay is not encrypted; remove any causes above, and run `portolan encryption on` on a manager"
+        "{runs}, but the overlay is not encrypted; fix any problems above and run `portolan encryption on` on a manager"
     );
     if let Some(line) = selection::describe(deployed.selection()) {
         say(&line);
     }
     let caveat = if attempt == Some(Attempt::Impossible) { ", without encryption" } else { "" };
-    say(&format!("{runs}{caveat}. On a manager, `portolan status` shows more."));
+    say(&format!("{runs}{caveat}. For details, run `portolan status` on a manager."));
     Ok(())
 }
 
@@ -237,7 +239,7 @@ async fn start_and_repair<'a>(
         for node in nodes.extract_if(.., |node| plan.barred.contains(&node.id)) {
             reports.remove(&node.id);
             node.say(&format!(
-                "stays out: it was removed with `portolan node remove`; `portolan node remove {} --reinstalled` lets it return",
+                "cannot join: it was removed with `portolan node remove`; `portolan node remove {} --reinstalled` lets it rejoin",
                 node.name
             ));
         }
@@ -245,7 +247,7 @@ async fn start_and_repair<'a>(
             return Ok((nodes, reports));
         }
     }
-    bail!("the repair has not finished; remove the causes above and run the command again")
+    bail!("the repair did not finish; fix the problems above and run the command again")
 }
 
 /// Returns true if the agents should have identities and have none. The move is the last step of a first installation, so that
@@ -314,13 +316,16 @@ async fn deploy(
             say(&format!("The service {SERVICE} is up to date"));
         }
         Some(old) => {
-            say(&format!("Updating the service {SERVICE}, one node after the other"));
+            say(&format!("Updating the service {SERVICE}, one node at a time"));
             let path = format!("/services/{}/update?version={}", old.id, old.version);
             let updated = manager.engine.post::<Value>(&path, &spec.0).await;
             updated.context("cannot update the service; run the command again")?;
         }
     }
-    manager.service().await?.with_context(|| format!("somebody has removed the service {SERVICE}"))
+    manager
+        .service()
+        .await?
+        .with_context(|| format!("the service {SERVICE} was removed in the meantime"))
 }
 
 /// Returns the id of the secret with the key. Creates it unless it exists.
@@ -374,13 +379,17 @@ fn show_losses<'a>(plan: &Plan<'a>, reports: &BTreeMap<String, Report>) -> Vec<&
         report.losses.iter().for_each(|loss| node.say(loss));
         if misses_members {
             node.say(&format!(
-                "knows only {} of {} agents, which talk on UDP and TCP port {}; `portolan netcheck` on a manager tells why",
+                "sees only {} of {} agents, which communicate on UDP and TCP port {}; run `portolan netcheck` on a manager to see why",
                 report.members,
                 reports.len(),
                 report.gossip_port
             ));
             let commands = [checked.firewall.commands.as_slice(), &checked.firewall.doubtful];
-            preflight::say_commands(node, "its firewall may close the ports", &commands.concat());
+            preflight::say_commands(
+                node,
+                "its firewall may be blocking the ports",
+                &commands.concat(),
+            );
         }
     }
     cut_off

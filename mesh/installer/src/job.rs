@@ -94,7 +94,7 @@ impl<'a> Job<'a> {
         let mut tasks = match self.manager.tasks(&self.id).await {
             Ok(tasks) => tasks,
             Err(_) if !is_late => return Ok(Vec::new()),
-            Err(error) => return Err(error).context("cannot follow the job on the nodes"),
+            Err(error) => return Err(error).context("cannot monitor the job on the nodes"),
         };
         if !tasks.is_empty() {
             self.scheduled_at.get_or_insert_with(Instant::now);
@@ -212,9 +212,9 @@ async fn outcome<T: DeserializeOwned>(
             let log = log_of_failed(manager, task).await;
             Some(Err(NoAnswer::of_failed_step(&task.status, &log)))
         }
-        "shutdown" | "orphaned" => {
-            Some(Err(NoAnswer::Failed("the node went down or was drained meanwhile".to_owned())))
-        }
+        "shutdown" | "orphaned" => Some(Err(NoAnswer::Failed(
+            "the node went down or was drained in the meantime".to_owned(),
+        ))),
         _ => None,
     }
 }

@@ -10,7 +10,7 @@ const USAGE_ERROR: i64 = 2;
 
 /// Words of Docker's errors, each with its remedy.
 const REMEDIES: [(&str, &str); 2] = [
-    ("is not a shared", "run `mount --make-rshared /` on that node, now and at each boot"),
+    ("is not a shared", "run `mount --make-rshared /` on that node, now and after every boot"),
     (
         "when user namespaces are enabled",
         "with `userns-remap` the agent cannot be a service, so install the package on all nodes instead (docs/install.md)",
@@ -71,7 +71,7 @@ impl NoAnswer {
         match self {
             // Docker rejects every container, for example on a full disk.
             Self::NoImage(error) => Self::Rejected(error),
-            Self::Pulling => Self::Late("its Docker still waits for a registry".to_owned()),
+            Self::Pulling => Self::Late("Docker is still waiting for a registry".to_owned()),
             other => other,
         }
     }
@@ -85,18 +85,18 @@ impl NoAnswer {
 impl fmt::Display for NoAnswer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unscheduled => f.write_str("the constraints of the service exclude the node"),
+            Self::Unscheduled => f.write_str("the service's constraints exclude the node"),
             Self::Rejected(error) => f.write_str(&with_remedy(error)),
             Self::NoImage(error) => {
-                write!(f, "the node does not have the image, and cannot pull it: {error}")
+                write!(f, "the node does not have the image and cannot pull it: {error}")
             }
             Self::OldImage => f.write_str("the image is too old for `portolan swarm`"),
             Self::Failed(reason) => f.write_str(reason),
             Self::Pulling => f.write_str(
-                "no answer in time (Docker still tries to pull the image); use `docker load` if the node lacks the image, and otherwise a longer --timeout",
+                "timed out (Docker is still trying to pull the image); use `docker load` if the node lacks the image, or else increase --timeout",
             ),
             Self::Late(state) => {
-                write!(f, "no answer in time ({state}); --timeout gives more time")
+                write!(f, "timed out ({state}); increase --timeout to wait longer")
             }
         }
     }

@@ -26,7 +26,7 @@ pub(super) async fn show(manager: &Manager, spec: &Spec, node: &Node, timeout: D
         Some(Ok(table)) => table.lines().for_each(|line| say(&printable(line))),
         None => return,
         Some(Err(reason)) => {
-            say(&format!("The ports are not tested: {reason}; run `portolan verify --ports`"));
+            say(&format!("The ports were not tested: {reason}; run `portolan verify --ports`"));
         }
     }
     say("");

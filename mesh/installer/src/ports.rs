@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The server of a port in host mode.
-const IN_HOST_MODE: &str = "Docker on the nodes of its tasks (host mode)";
+const IN_HOST_MODE: &str = "Docker on the nodes that run its tasks (host mode)";
 
 /// Prints the table.
 pub(super) async fn show(
@@ -134,7 +134,7 @@ mod tests {
             table(&services, &Node::parse_all(&nodes), &reports),
             "PORT       SERVICE   SERVED BY\n\
              80/tcp     web       Swarm's mesh or an earlier agent on c; the fast path on a; the relay on b\n\
-             5432/tcp   db        Docker on the nodes of its tasks (host mode)\n"
+             5432/tcp   db        Docker on the nodes that run its tasks (host mode)\n"
         );
     }
 
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(
             table(&[service], &[], &BTreeMap::new()).lines().nth(1),
             Some(
-                "a random port for 5432/tcp   db        Docker on the nodes of its tasks (host mode)"
+                "a random port for 5432/tcp   db        Docker on the nodes that run its tasks (host mode)"
             )
         );
     }

@@ -79,7 +79,7 @@ pub(super) async fn check<'a>(
     unreached.retain(|node| lacking.iter().any(|(other, _)| other.id == node.id));
     ensure!(
         unreached.is_empty(),
-        "cannot copy the image to {}; `ssh ADDRESS docker version` has to work without a question, or name another user with --ssh USER, or bring the image there with `docker save` and `docker load`; {UNCHANGED}",
+        "cannot copy the image to {}; `ssh ADDRESS docker version` must work without prompting; otherwise choose another user with --ssh USER, or copy the image with `docker save` and `docker load`; {UNCHANGED}",
         names(unreached)
     );
     Ok(outcomes)
@@ -108,7 +108,7 @@ pub(super) fn judge<'a>(
     ensure!(
         plan.fit.iter().any(|(node, _)| node.is_manager)
             || (!plan.fit.is_empty() && nodes.iter().any(|node| node.is_manager && keeps(node))),
-        "no manager can run an agent, and only managers know the services; remove the cause that its line names, run `docker node update --availability active NODE` for a drained one, or use systemd units (docs/install.md); {UNCHANGED}"
+        "no manager can run an agent, and only managers know the services; fix the problem shown for each manager, run `docker node update --availability active NODE` for a drained one, or use systemd units (docs/install.md); {UNCHANGED}"
     );
     if !args.ignore_firewall {
         refuse_closed_ports(&plan, running)?;
@@ -119,7 +119,7 @@ pub(super) fn judge<'a>(
 /// Prints the commands that open a node's firewall.
 pub(super) fn say_commands(node: &Node, heading: &str, commands: &[String]) {
     if !commands.is_empty() {
-        node.say(&format!("{heading}; run there:"));
+        node.say(&format!("{heading}; run on that node:"));
     }
     for command in commands {
         say(&format!("    {command}"));
@@ -144,12 +144,12 @@ fn describe(obstacle: Obstacle, node: &Node, image: &Image) -> String {
 fn refuse_twins(nodes: &[&Node]) -> Result<()> {
     for twins in nodes.chunk_by(|a, b| a.name == b.name).filter(|twins| twins.len() > 1) {
         for node in twins {
-            node.say("has the host name of another node");
+            node.say("has the same host name as another node");
         }
     }
     ensure!(
         nodes.is_sorted_by(|a, b| a.name < b.name),
-        "each node needs a host name of its own; change one with `hostnamectl set-hostname NAME`, and try again when `docker node ls` shows it; {UNCHANGED}"
+        "each node needs a unique host name; change one with `hostnamectl set-hostname NAME`, and try again when `docker node ls` shows it; {UNCHANGED}"
     );
     Ok(())
 }
@@ -164,14 +164,14 @@ fn lacking_image<'a>(
     let lacking = outcomes.iter().filter_map(|(node, outcome)| {
         let evidence = match outcome {
             Ok(checked) if checked.build != image.build => {
-                "it has another image of that name".into()
+                "it has a different image with that name".into()
             }
-            Err(NoAnswer::NoImage(error)) => format!("its Docker says: {error}"),
+            Err(NoAnswer::NoImage(error)) => format!("Docker says: {error}"),
             // No registry has this image, so the pull cannot succeed.
-            Err(NoAnswer::Pulling) if is_local => "its Docker still waits for a registry; if it has the image, --timeout gives more time".into(),
+            Err(NoAnswer::Pulling) if is_local => "Docker is still waiting for a registry; if the node has the image, increase --timeout".into(),
             // The manager's copy may be a newer one.
             Err(NoAnswer::OldImage) if is_local && has_run_elsewhere => {
-                "it has an older image of that name".into()
+                "it has an older image with that name".into()
             }
             _ => return None,
         };
@@ -217,7 +217,7 @@ pub(super) fn refuse_other_agents(outcomes: &[(&Node, Outcome<Checked>)]) -> Res
     let taken = names(taken.map(|(node, _)| *node));
     ensure!(
         taken.is_empty(),
-        "an agent already runs on {taken}, as a systemd unit or by hand, and this command manages only the global service; to remove that agent, run `portolan leave --clean` and `systemctl disable portolan` there; {UNCHANGED}"
+        "an agent is already running on {taken}, started by systemd or by hand, and this command manages only the global service; to remove that agent, run `portolan leave --clean` and `systemctl disable portolan` there; {UNCHANGED}"
     );
     Ok(())
 }
@@ -227,7 +227,7 @@ fn refuse_unsupported_image(outcomes: &[(&Node, Outcome<Checked>)], image: &Imag
     for checked in outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok()) {
         ensure!(
             !version::is_unsupported(&checked.version),
-            "{} has version {}, and this program installs only 0.6 and later; name a newer image with --image; {UNCHANGED}",
+            "{} has version {}, and this binary installs only 0.6 and later; name a newer image with --image; {UNCHANGED}",
             image.name,
             checked.version
         );
@@ -273,7 +273,7 @@ fn sort<'a>(
     }
     ensure!(
         endangered.is_empty(),
-        "the image does not run on {}, where an agent works now; remove the cause above; {UNCHANGED}",
+        "the image does not run on {}, where an agent is currently running; fix the problem above; {UNCHANGED}",
         names(endangered)
     );
     ensure!(
@@ -294,16 +294,15 @@ fn refuse_closed_ports(plan: &Plan<'_>, running: &BTreeMap<String, Task>) -> Res
     let closed = plan.fit.iter().filter(|(_, checked)| is_blocked(checked));
     for (node, checked) in closed.clone() {
         if checked.is_firewalld_locked {
-            let heading =
-                "firewalld has locked its table, so Portolan cannot let its tasks' packets through";
+            let heading = "firewalld has locked its table, so Portolan cannot allow traffic to and from its tasks";
             say_commands(node, heading, &[UNLOCK_FIREWALLD.to_owned()]);
         }
-        say_commands(node, "its firewall closes Portolan's ports", &checked.firewall.commands);
+        say_commands(node, "its firewall blocks Portolan's ports", &checked.firewall.commands);
     }
     let closed = names(closed.map(|(node, _)| *node));
     ensure!(
         closed.is_empty(),
-        "a firewall is in the way on {closed}; run the commands above and try again, or add --ignore-firewall; {UNCHANGED}"
+        "a firewall blocks Portolan on {closed}; run the commands above and try again, or add --ignore-firewall; {UNCHANGED}"
     );
     Ok(())
 }

@@ -61,7 +61,7 @@ impl Preview<'_> {
             Ok(())
         });
         verdict.map_err(|error| error.context("the installation would fail"))?;
-        say("This was a dry run. Nothing is in the way of the installation.");
+        say("This was a dry run. Nothing prevents the installation.");
         Ok(())
     }
 
@@ -81,10 +81,10 @@ impl Preview<'_> {
         };
         let action = match self.installed {
             Some(old) if self.running.contains_key(&node.id) && old.has_same_tasks(self.spec) => {
-                "would keep its agent of"
+                "would keep its agent at"
             }
             _ if self.running.contains_key(&node.id) => "would have its agent replaced by",
-            _ => "would get an agent of",
+            _ => "would get an agent running",
         };
         let plane = checked
             .no_fast_path
@@ -135,7 +135,7 @@ impl Preview<'_> {
                         if checked.is_some_and(|it| it.lacks_ipvs) {
                             ["Swarm's mesh (which lacks IPVS)", "no client"]
                         } else {
-                            ["Swarm's mesh", "an address of the mesh"]
+                            ["Swarm's mesh", "a mesh address"]
                         }
                     }),
                 };
@@ -161,7 +161,7 @@ impl Preview<'_> {
     fn servers(&self, service: &Service, has_mesh: bool) -> [String; 2] {
         let needs_relay = service.plane == PlaneChoice::Relay || service.proxy_protocol.is_some();
         self.by_node(|checked| match checked {
-            None => ["Swarm's mesh", "an address of the mesh"],
+            None => ["Swarm's mesh", "a mesh address"],
             Some(it)
                 if it.no_fast_path.is_none()
                     && !needs_relay
@@ -169,8 +169,8 @@ impl Preview<'_> {
             {
                 ["the fast path", "the client's address"]
             }
-            Some(it) if has_mesh && !it.lacks_ipvs => ["Swarm's mesh", "an address of the mesh"],
-            Some(_) => ["the relay", "an address of the relay"],
+            Some(it) if has_mesh && !it.lacks_ipvs => ["Swarm's mesh", "a mesh address"],
+            Some(_) => ["the relay", "a relay address"],
         })
     }
 
@@ -184,7 +184,7 @@ impl Preview<'_> {
             Some(it) if is_ours && choice == "always" && it.no_fast_path.is_none() => {
                 ["Portolan (TCP) and IPVS (UDP)", "the caller's address over TCP"]
             }
-            _ => ["IPVS", "an address of IPVS"],
+            _ => ["IPVS", "an IPVS address"],
         })
     }
 
@@ -223,13 +223,13 @@ impl Preview<'_> {
         let is_new = self.installed.is_none();
         let outcome = match (is_new, is_wanted) {
             (false, true) if self.choice.mode == Some(Mode::On) => {
-                "The encryption would be turned on, if it is off."
+                "Encryption would be turned on if it is off."
             }
             (false, true) => {
-                "The encryption would stay as it is, or be turned on if no earlier run has managed that."
+                "Encryption would stay as it is, or be turned on if earlier runs failed to do so."
             }
-            (false, false) => "The encryption would stay as it is.",
-            (true, false) => "Traffic between the nodes would stay in clear text.",
+            (false, false) => "Encryption would stay as it is.",
+            (true, false) => "Traffic between the nodes would stay unencrypted.",
             (true, true) => {
                 "Traffic between the nodes would be encrypted. Bulk transfers through another node then take about eleven times the CPU of Swarm's mesh; --encryption off avoids that."
             }
@@ -242,12 +242,12 @@ impl Preview<'_> {
         }
         if is_wanted && !lacking.is_empty() {
             let effect = if is_new {
-                "traffic between the nodes would stay in clear text"
+                "traffic between the nodes would stay unencrypted"
             } else {
-                "encryption cannot be turned on, and it is cut off if encryption is on already"
+                "encryption cannot be turned on, and those nodes are cut off if it is already on"
             };
             notes.push(format!(
-                "The kernel of {lacking} has no WireGuard, so {effect}. Check `modprobe wireguard` there."
+                "The kernel on {lacking} does not support WireGuard, so {effect}. Check `modprobe wireguard` there."
             ));
         }
         notes
@@ -263,7 +263,7 @@ impl Preview<'_> {
             && self.installed.is_none_or(|old| old.selection() != self.spec.selection())
         {
             notes.push(format!(
-                "Check the rules for clients' addresses in {}. Behind Swarm's mesh they have seen a private address, so `allow 10.0.0.0/8; deny all` would refuse everybody, and a proxy that trusts only that range would stop trusting its load balancer.",
+                "Check the client address rules in {}. Behind Swarm's mesh, clients appeared to have a private address, so `allow 10.0.0.0/8; deny all` would refuse everybody, and a proxy that trusts only that range would stop trusting its load balancer.",
                 shorten(&published, 8)
             ));
             notes.push(
@@ -275,9 +275,9 @@ impl Preview<'_> {
         notes.extend(self.advice.iter().map(|warning| format!("Note: {warning}.")));
         notes.extend(crate::advice::host_mode_hint(&self.swarm.0));
         notes.extend(self.encryption_notes());
-        notes.extend(self.args.restrict_workers.then(|| "The workers would be restricted, unless their agents declare something. Only the installation finds that out.".to_owned()));
+        notes.extend(self.args.restrict_workers.then(|| "The workers would be restricted, unless their agents declare something. A dry run cannot check that.".to_owned()));
         notes.extend(drained_nodes::warning(self.nodes, self.swarm));
-        notes.push("Nodes with systemd would get the unit portolan-boot.service below /usr/local, which applies allow lists and bans before Docker starts.".to_owned());
+        notes.push("Nodes with systemd would get the unit portolan-boot.service under /usr/local, which applies allow lists and bans before Docker starts.".to_owned());
         let port = |name: &str, default: &'static str| self.spec.variable(name).unwrap_or(default);
         notes.push(format!(
             "These ports must be open between the nodes: {} for TCP and UDP, and {} and {} for UDP. Only the nodes' own firewalls were checked.",

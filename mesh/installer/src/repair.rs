@@ -55,7 +55,7 @@ pub(super) async fn run(
     } else {
         let concerned = among(&|id| plan.resets.contains(id));
         let listed = names(concerned.iter().copied());
-        say(&format!("Removing the state of another cluster or name from {listed}"));
+        say(&format!("Removing state left by another cluster or node name from {listed}"));
         ("reset", plan.resets.iter().cloned().collect(), concerned)
     };
     for (node, done) in

@@ -103,7 +103,7 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
         client.get::<Vec<ServiceRow>>("/v1/services")
     );
     let (Ok(entrances), Ok(services)) = (entrances, services) else {
-        let line = "the floating addresses, and the ports of stack files and of containers outside the Swarm are unknown, because the agent does not answer";
+        let line = "cannot list floating addresses or the ports published by stack files and non-Swarm containers, because the agent is unreachable";
         return NodeChanges { lines: vec![line.to_owned()], ..NodeChanges::default() };
     };
     let of_swarm = services.iter().filter(|it| it.spec_version >= Service::FIRST_OF_SWARM);
@@ -113,17 +113,16 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
         Ok(rows) => rows
             .iter()
             .map(|row| {
-                format!(
-                    "address {}: no node answers at this floating address any more",
-                    row.address
-                )
+                format!("address {}: this floating address becomes unreachable", row.address)
             })
             .collect(),
-        Err(_) => ["any floating addresses end; the agent does not list them".to_owned()].into(),
+        Err(_) => {
+            ["any floating addresses are removed; the agent did not list them".to_owned()].into()
+        }
     };
     for row in &entrances {
         if has(row, "bans") {
-            lines.insert("all bans and block lists end".to_owned());
+            lines.insert("all bans and block lists are lifted".to_owned());
         }
         if row.service_id.as_ref().is_some_and(|id| of_swarm.contains(id))
             || row.carrier == "swarm_mesh"
@@ -145,7 +144,7 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
     let ports = ports_without_mesh(&entrances, &running.map(|it| &it.id).collect());
     let unchecked = (ports.len() > MAX_PORTS).then(|| {
         format!(
-            "{} ports have no rule of Swarm's mesh, so more may close than are named here",
+            "{} ports have no Swarm mesh rule, so more may close than are listed here",
             ports.len()
         )
     });
@@ -173,7 +172,7 @@ fn lost_rules(observed: &Observed, without_mesh: &BTreeSet<String>) -> Vec<Strin
         let name = &service.name;
         (!lost.is_empty()).then(|| {
             format!(
-                "service {name}: {} may close, because the agent finds no rule of Swarm's mesh; \
+                "service {name}: {} may close, because the agent found no Swarm mesh rule; \
                  `docker service update --force --update-order stop-first {name}` restores a lost rule",
                 joined(&lost)
             )
@@ -265,7 +264,7 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
             } else if service.requires_client_address {
                 "opens to clients whose addresses Docker hides"
             } else if !service.limits.is_none() {
-                "loses its limits for each client"
+                "loses its per-client limits"
             } else {
                 continue;
             };
@@ -278,7 +277,10 @@ fn changes_of_swarm(observed: &Observed, wanted: &DesiredState) -> Vec<String> {
             ));
         }
         if service.rules.as_ref().is_some_and(|rules| !rules.audit) {
-            lines.push(format!("service {}: its rules end, so all calls pass", service.name));
+            lines.push(format!(
+                "service {}: its rules are no longer enforced, so all calls are allowed",
+                service.name
+            ));
         }
     }
     lines
@@ -395,7 +397,8 @@ mod tests {
             [
                 format!("service db: 5432:80/tcp {opens}"),
                 "service open: 81:80/tcp closes, because only Portolan publishes it".to_owned(),
-                "service private: its rules end, so all calls pass".to_owned(),
+                "service private: its rules are no longer enforced, so all calls are allowed"
+                    .to_owned(),
                 format!("service right: 8080:80/tcp {opens}"),
                 format!("service typo: 6379:80/tcp {opens}"),
             ]

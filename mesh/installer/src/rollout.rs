@@ -69,7 +69,7 @@ pub(super) async fn follow(
                     node.say(&format!("failed: {}", job::failure(manager, last).await));
                 }
                 None if is_paused && current.is_empty() => {
-                    node.say("keeps its agent: Swarm has stopped the update after a failure");
+                    node.say("keeps its agent: Swarm stopped the update after a failure");
                 }
                 _ => continue,
             }
@@ -96,7 +96,7 @@ fn late(task: Option<&Task>, timeout: Duration) -> String {
     let state = match task {
         None => "Swarm has not started its agent".to_owned(),
         Some(task) if task.status.state == "running" => {
-            format!("its agent runs; see `docker service logs {}`", task.id)
+            format!("its agent is running; see `docker service logs {}`", task.id)
         }
         Some(task) => {
             format!("its agent is {}; see `docker service ps {SERVICE}`", task.status.state)

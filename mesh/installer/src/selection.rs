@@ -26,7 +26,7 @@ pub(super) fn check(args: &InstallArgs, observed: &Observed) -> Result<()> {
     let unknown: Vec<&str> = unknown.map(String::as_str).collect();
     ensure!(
         unknown.is_empty(),
-        "there is no service {}; `docker service ls` lists the names, and a later service gets the label portolan.enable=true; the Swarm is unchanged",
+        "there is no service {}; `docker service ls` lists the names, and you can give future services the label portolan.enable=true; the Swarm is unchanged",
         unknown.join(", ")
     );
     Ok(())
@@ -52,10 +52,13 @@ pub(super) fn given_back(before: &DesiredState, after: &DesiredState) -> Vec<Str
     let gone = before.services.iter().filter(|old| !is_kept(&old.service));
     gone.map(|it| {
         let addresses = it.service.floating.iter().flat_map(|floating| &floating.ips);
-        let addresses: String =
-            addresses.map(|ip| format!("; its floating address {ip} ends, unless something else declares it")).collect();
+        let addresses: String = addresses
+            .map(|ip| {
+                format!("; its floating address {ip} is removed, unless something else declares it")
+            })
+            .collect();
         format!(
-            "service {} goes back to Docker, and loses all that only Portolan does for it{addresses}",
+            "service {} goes back to Docker and loses all Portolan features{addresses}",
             it.service.name
         )
     })
@@ -66,6 +69,6 @@ pub(super) fn given_back(before: &DesiredState, after: &DesiredState) -> Vec<Str
 pub(super) fn describe(label: Option<&str>) -> Option<String> {
     let names = label.filter(|it| *it != ONLY_ALL)?.replace(',', ", ");
     Some(format!(
-        "Portolan serves only {names}, and services with the label portolan.enable=true. `portolan swarm install --all` takes the rest."
+        "Portolan serves only {names}, and services with the label portolan.enable=true. `portolan swarm install --all` takes over the rest."
     ))
 }

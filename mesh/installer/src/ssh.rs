@@ -44,8 +44,8 @@ pub(super) async fn copy<'a>(
             Err(error) => Err(error),
         };
         match &loaded {
-            Ok(()) => node.say("got the image over ssh"),
-            Err(error) => node.say(&format!("did not get the image over ssh: {error:#}")),
+            Ok(()) => node.say("received the image over ssh"),
+            Err(error) => node.say(&format!("failed to receive the image over ssh: {error:#}")),
         }
         anyhow::Ok(loaded.is_err().then_some(*node))
     });
@@ -99,14 +99,17 @@ impl Login<'_> {
             io::ErrorKind::NotFound => anyhow!("ssh is not installed here"),
             _ => anyhow!("cannot start ssh: {error}"),
         })?;
-        let mut stdin = child.stdin.take().context("ssh has no input")?;
+        let mut stdin = child.stdin.take().context("cannot open ssh's stdin")?;
         // If ssh ends early, its message says more than the broken pipe.
         let send = async move { drop(stdin.write_all(input).await) };
         let exchange = async { tokio::join!(send, child.wait_with_output()).1 };
         match tokio::time::timeout(self.timeout, exchange).await {
             Ok(output) => Ok(output?),
             Err(_) => {
-                bail!("not done after {} s; --timeout gives more time", self.timeout.as_secs())
+                bail!(
+                    "timed out after {} s; increase --timeout to wait longer",
+                    self.timeout.as_secs()
+                )
             }
         }
     }
@@ -114,5 +117,5 @@ impl Login<'_> {
 
 fn failure(output: &Output) -> String {
     let said = String::from_utf8_lossy(&output.stderr);
-    format!("{} ({})", last_line(&said).unwrap_or("ssh has failed"), output.status)
+    format!("{} ({})", last_line(&said).unwrap_or("ssh failed"), output.status)
 }

@@ -277,7 +277,7 @@ async fn report(
     }));
     if let Err(error) = boot_unit::install(engine).await {
         report.problems.push(format!(
-            "cannot install portolan-boot.service below /usr/local, so allow lists and bans do not apply at Docker's ports from a boot until the agent runs: {error:#}"
+            "cannot install portolan-boot.service under /usr/local, so allow lists and bans are not enforced on Docker's ports after a boot until the agent starts: {error:#}"
         ));
     }
     Ok(report)

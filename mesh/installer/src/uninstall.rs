@@ -67,7 +67,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     }
     if let Some((node, reason)) = unable.first().filter(|_| able.is_empty()) {
         bail!(
-            "{} runs on no node ({}: {reason}); name another image with --image, or upgrade first with `portolan swarm install`; the Swarm is unchanged",
+            "{} cannot run on any node ({}: {reason}); name another image with --image, or upgrade first with `portolan swarm install`; the Swarm is unchanged",
             image.name,
             node.name
         );
@@ -80,16 +80,16 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
                 None if node.obstacle.is_some() => {
                     "not checked, and would keep Portolan's files and links: it is down, drained, paused or not Linux".to_owned()
                 }
-                None if has_agent(node) => "would lose its agent, and all that this has changed".to_owned(),
-                None => "has no agent, and would lose what an earlier one has left".to_owned(),
+                None if has_agent(node) => "would have its agent removed and the agent's changes undone".to_owned(),
+                None => "has no agent; anything left by an earlier one would be removed".to_owned(),
             });
         }
         say(
-            "Swarm's mesh and IPVS would get the ports and virtual addresses of the Swarm back, and tasks would see their addresses instead of the clients'.",
+            "Swarm's mesh and IPVS would serve the Swarm's ports and virtual addresses again, and tasks would see mesh and IPVS addresses instead of client addresses.",
         );
-        let networks = if encrypting.is_some() { ", also on Docker's networks" } else { "" };
+        let networks = if encrypting.is_some() { ", including on Docker's networks" } else { "" };
         say(&format!(
-            "Portolan's encryption would end{networks}. So would its rules, holds and floating addresses, and its history would be deleted."
+            "Portolan's encryption would be turned off{networks}. Its rules, holds and floating addresses would be removed, and its history deleted."
         ));
         say("This was a dry run.");
         return Ok(());
@@ -98,7 +98,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
         encryption::open_docker(&manager, &spec, node, timeout).await?;
     }
     if let Some(service) = &installed {
-        say(&format!("Removing the service {SERVICE}, and giving the ports back to Swarm's mesh"));
+        say(&format!("Removing the service {SERVICE} and returning the ports to Swarm's mesh"));
         manager.engine.remove(&format!("/services/{}", service.id)).await?;
     }
     let released = job::run::<bool>(&manager, &spec, ("release", &[]), &able, timeout).await?;
@@ -108,7 +108,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
     let holding = names(holding.filter(|node| has_agent(node) && !is_released(node)));
     if !holding.is_empty() {
         say(&format!(
-            "Waiting {} s until the fast path gives way on {holding}",
+            "Waiting {} s for the fast path to release the ports on {holding}",
             LEASE_DURATION.as_secs()
         ));
         tokio::time::sleep(LEASE_DURATION).await;
@@ -215,7 +215,7 @@ async fn refuse_plugin_networks(manager: &Manager) -> Result<()> {
     let ours: Vec<&str> = ours.map(|network| text(network, "/Name")).collect();
     ensure!(
         ours.is_empty(),
-        "networks of Portolan's plugin exist; move their services to other networks, and run `docker network rm {}` first",
+        "some networks still use Portolan's plugin; move their services to other networks and run `docker network rm {}` first",
         ours.join(" ")
     );
     Ok(())

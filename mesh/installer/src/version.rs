@@ -44,7 +44,7 @@ pub(super) async fn refuse_unsupported(engine: &Control, client: &Client) -> Res
     };
     if let Some((node, version)) = found {
         bail!(
-            "the agent on {node} runs version {version}, which is too old for this image; upgrade one release at a time: first run `portolan swarm install --image IMAGE` with the installed program, and with the image of the release that follows {version}"
+            "the agent on {node} runs version {version}, which is too old for this image; upgrade one release at a time: first run `portolan swarm install --image IMAGE` using the installed binary and the image of the release after {version}"
         );
     }
     Ok(())

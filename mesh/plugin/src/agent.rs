@@ -36,7 +36,7 @@ pub struct Agent {
 pub enum AgentError {
     /// No agent was reached. Nothing was done.
     #[error(
-        "no Portolan agent answers at {} of this node ({source}); start it, and try again", on_the_node(.socket).display()
+        "no Portolan agent answers at {} on this node ({source}); start it and try again", on_the_node(.socket).display()
     )]
     Away {
         /// The agent's socket.
@@ -45,7 +45,7 @@ pub enum AgentError {
         source: io::Error,
     },
     /// The agent did not answer. It may have carried out the call. Repeating the call is safe.
-    #[error("the Portolan agent of this node did not answer: {0}; see its log, and try again")]
+    #[error("the Portolan agent on this node did not answer: {0}; check its log and try again")]
     Broken(String),
     /// The agent refused the call.
     #[error("{0}")]
@@ -82,7 +82,7 @@ impl Agent {
                 Ok(Err(error)) => error,
                 Err(_) => {
                     return Err(AgentError::Broken(format!(
-                        "timeout after {} s",
+                        "timed out after {} s",
                         ANSWER.as_secs()
                     )));
                 }
@@ -136,7 +136,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> String {
     let errors = body.as_ref().and_then(|body| body.get("errors")?.as_array());
     let lines: Vec<&str> = errors.into_iter().flatten().filter_map(Value::as_str).collect();
     if lines.is_empty() {
-        format!("the Portolan agent of this node answered with status {status}")
+        format!("the Portolan agent on this node answered with status {status}")
     } else {
         lines.join("; ")
     }

@@ -71,7 +71,7 @@ impl Plugin {
             Call::Unknown(what) => failure(
                 StatusCode::NOT_FOUND,
                 &format!(
-                    "the plugin portolan {} does not know {what}; it needs an engine of version 20.10 or later, \
+                    "the plugin portolan {} does not support {what}; it needs Docker 20.10 or later, \
                      and a newer engine may need a newer plugin",
                     env!("CARGO_PKG_VERSION")
                 ),

@@ -121,7 +121,7 @@ pub(super) fn judge(
                 "run it with `--label"
             };
             complain(
-                &format!("labels of its image are ignored: {ignored}"),
+                &format!("its image's labels are ignored: {ignored}"),
                 &format!(
                     "{way} portolan.image_labels=true` to accept them, or with `=false` to refuse them"
                 ),
@@ -132,7 +132,7 @@ pub(super) fn judge(
     if !container.of_swarm && claims_task.is_some_and(|id| is_own(container, TASK_LABEL, id)) {
         complain(
             "it has the labels of a Swarm task, but the Swarm did not start it; these labels are ignored",
-            "run it without the labels com.docker.swarm.*",
+            "run it without the com.docker.swarm.* labels",
         );
     }
     (Container { labels, ..container.clone() }, restrictions)

@@ -147,7 +147,7 @@ fn ports(
             Ok(read) => ours.push(read),
             Err(error) => {
                 let Mistake { message, remedy } = error.explain();
-                let effect = "so bans and restrictions may not hold at this port";
+                let effect = "so bans and restrictions may not be enforced on this port";
                 complain("ports", &format!("{text}: {message}, {effect}"), &remedy);
             }
         }

@@ -36,7 +36,7 @@ async fn why_there_is_no_engine_is_told_with_the_remedy() {
     assert_eq!(
         reason(&socket).await,
         format!(
-            "no Docker engine at {shown}: nothing listens on the socket; start Docker (`systemctl start docker`)"
+            "no Docker engine at {shown}: nothing is listening on the socket; start Docker (`systemctl start docker`)"
         )
     );
     let denied = EngineError::Unreachable {
@@ -45,7 +45,7 @@ async fn why_there_is_no_engine_is_told_with_the_remedy() {
     };
     assert_eq!(
         denied.to_string(),
-        "no Docker engine at /run/docker.sock: permission denied; run the agent as root, or as a member of the group docker"
+        "no Docker engine at /run/docker.sock: permission denied; run the agent as root, or as a member of the docker group"
     );
 }
 

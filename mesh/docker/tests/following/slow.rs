@@ -38,7 +38,7 @@ async fn one_container_that_is_slow_holds_no_other_up() {
     followed.until("web.2 is paused", paused).await;
     let seen =
         followed.until("it is told", |seen| matches!(seen.link, EngineLink::Troubled(_))).await;
-    let told = format!("the Docker engine has not answered /containers/{plain}/json for 10 s");
+    let told = format!("the Docker engine did not answer /containers/{plain}/json within 10 s");
     assert_eq!(seen.link, EngineLink::Troubled(told));
     assert!(task(&seen, "plain").is_some(), "what is known stays");
     fake.state().delays.clear();
@@ -58,7 +58,7 @@ async fn a_part_that_is_refused_is_told_and_the_rest_goes_on() {
     assert_eq!(
         seen.link,
         EngineLink::Troubled(
-            "the Docker engine refuses /v1.41/services?status=true (503): The swarm does not have a leader."
+            "the Docker engine refused /v1.41/services?status=true (503): The swarm does not have a leader."
                 .into()
         )
     );

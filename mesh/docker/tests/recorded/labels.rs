@@ -41,7 +41,7 @@ fn an_image_takes_over_no_service_and_publishes_no_port() {
     assert_eq!(
         diagnostics(&wanted),
         [
-            "container guest: labels of its image are ignored: portolan.publish, portolan.service, portolan.weight; \
+            "container guest: its image's labels are ignored: portolan.publish, portolan.service, portolan.weight; \
              run it with `--label portolan.image_labels=true` to accept them, or with `=false` to refuse them"
         ]
     );
@@ -167,7 +167,7 @@ fn forged_labels_make_no_task_of_a_swarm() {
         diagnostics(&copied),
         [
             "container forged: it has the labels of a Swarm task, but the Swarm did not start it; these labels are ignored; \
-             run it without the labels com.docker.swarm.*"
+             run it without the com.docker.swarm.* labels"
         ]
     );
     // An image that was created from a task's container (`docker commit`) has such labels too. This

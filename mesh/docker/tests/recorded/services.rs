@@ -170,7 +170,7 @@ fn a_protocol_that_is_not_supported_is_told_and_the_other_ports_are_served() {
     assert!(services(&wanted).contains("ranged 9000-9003:90-93/tcp Vip"));
     assert!(
         diagnostics(&wanted).contains(
-            &"service ranged: ports: 9100:94/sctp: sctp is not supported, so bans and restrictions may not hold at this port; publish tcp or udp"
+            &"service ranged: ports: 9100:94/sctp: sctp is not supported, so bans and restrictions may not be enforced on this port; publish tcp or udp"
                 .to_owned()
         )
     );
@@ -238,7 +238,7 @@ fn a_locked_swarm_is_told() {
     assert!(!wanted.knows_swarm);
     assert_eq!(
         diagnostics(&wanted),
-        ["docker: the Swarm state of this node is locked; unlock it with `docker swarm unlock`"]
+        ["docker: this node's Swarm state is locked; unlock it with `docker swarm unlock`"]
     );
     engine["info"]["Swarm"]["LocalNodeState"] = json!("inactive");
     assert_eq!(observe(&engine).engine.swarm, None);
