@@ -150,12 +150,12 @@ impl fmt::Display for AffectedClients {
         if self.abandoned > 0 {
             write!(
                 f,
-                "; {} of the held ones had given up or taken another address when a task answered",
+                "; {} of the held clients gave up or tried another address before a task answered",
                 self.abandoned
             )?;
         }
         if self.unanswered > 0 {
-            write!(f, "; {} got no answer from a task, and may have tried again", self.unanswered)?;
+            write!(f, "; {} got no answer from a task and may have retried", self.unanswered)?;
         }
         Ok(())
     }

@@ -167,15 +167,16 @@ impl ClusterMap {
             let MapRow { from, to, .. } = row;
             if from == MapRow::OTHER {
                 all.insert(
-                    "a node had no room for some calls, so any list may lack them".to_owned(),
+                    "a node ran out of space to record calls, so any list may be incomplete"
+                        .to_owned(),
                 );
             } else if from == MapRow::UNKNOWN || to == MapRow::UNKNOWN {
                 all.insert(format!(
-                    "the lists lack the calls from {from} to {to}; add that end's name yourself"
+                    "the lists omit the calls from {from} to {to}; add the unknown side's name yourself"
                 ));
             } else if row.port == 0 {
                 let cause = if row.has_ports() {
-                    "the map records only 32 ports of a pair".to_owned()
+                    "the map records only 32 ports per pair".to_owned()
                 } else {
                     format!("protocol {} needs a rule without ports", row.protocol)
                 };
@@ -187,22 +188,24 @@ impl ClusterMap {
                 [from, to].into_iter().filter_map(|end| self.canaries.get_key_value(end))
             {
                 all.insert(format!(
-                    "the lists also allow {primary} the calls to and from its canary {canary}"
+                    "the lists for {primary} also allow the calls to and from its canary {canary}"
                 ));
             }
             if row.refused > 0 {
-                all.insert(format!("rules have refused some calls from {from} to {to}, and the lists allow all of them"));
+                all.insert(format!(
+                    "rules refused some calls from {from} to {to}, but the lists allow all of them"
+                ));
             }
             if row.outside.len() >= MapRow::MAX_OUTSIDE {
                 all.insert(format!(
-                    "the lists may lack addresses of the calls from {from} to {to}; write a range"
+                    "the lists may be missing addresses for the calls from {from} to {to}; use a range"
                 ));
             }
         }
         for (name, lists) in self.labels() {
             let rules = lists.values().filter(|it| *it != "none").flat_map(|it| it.split(", "));
             if rules.map(|it| it.len() + 1).sum::<usize>() > Rules::MAX_BYTES + 1 {
-                all.insert(format!("the lists of {name} have more than {} characters, so their last rules would allow nothing; use patterns, such as shop_*", Rules::MAX_BYTES));
+                all.insert(format!("the lists for {name} exceed {} characters, so their last rules would allow nothing; use patterns, such as shop_*", Rules::MAX_BYTES));
             }
         }
         all
@@ -283,11 +286,9 @@ mod tests {
     #[test]
     fn labels_that_differ_from_the_calls_come_with_a_warning() {
         assert_eq!(warnings((1000..1057).map(|port| ("api", port))), "");
-        assert!(
-            warnings((1000..1058).map(|port| ("api", port))).contains("of db have more than 512")
-        );
+        assert!(warnings((1000..1058).map(|port| ("api", port))).contains("for db exceed 512"));
         assert!(warnings([("api", 0)]).contains("open all ports from api to db"));
-        assert!(warnings([(MapRow::UNKNOWN, 80)]).contains("lack the calls from (unknown) to db"));
-        assert!(warnings([(MapRow::OTHER, 0)]).contains("no room"));
+        assert!(warnings([(MapRow::UNKNOWN, 80)]).contains("omit the calls from (unknown) to db"));
+        assert!(warnings([(MapRow::OTHER, 0)]).contains("ran out of space"));
     }
 }

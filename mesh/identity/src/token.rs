@@ -62,14 +62,14 @@ impl Explain for TokenError {
     fn explain(&self) -> Mistake {
         match self {
             Self::Other => Mistake::new(
-                format!("not a join token, which begins with {PREFIX}"),
+                format!("not a join token: tokens start with {PREFIX}"),
                 "get one with `portolan join-token`",
             ),
             Self::Damaged => {
-                Mistake::new("the join token is incomplete or has a typing error", "copy it again")
+                Mistake::new("the join token is incomplete or has a typo", "copy it again")
             }
             Self::Spent => Mistake::new(
-                "the join token was used before, has expired or was revoked",
+                "the join token was already used, has expired or was revoked",
                 "get a new one with `portolan join-token`",
             ),
             Self::TooMany => Mistake::new(

@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serializer, de::Error as _};
 
 /// An error that says that bytes are not what they should be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the data is damaged, or comes from a later version")]
+#[error("the data is corrupt or comes from a newer version")]
 pub struct Malformed;
 
 /// The bytes that are still to be parsed.

@@ -101,7 +101,7 @@ pub(crate) fn link(services: &mut BTreeMap<ServiceId, ServiceView>) {
         let total: u32 = canaries.iter().map(|(_, share)| u32::from(*share)).sum();
         if total > 100 {
             let fault = format!(
-                "the canaries of {} ask for {total}% together; lower their `share`",
+                "the canaries of {} ask for {total}% in total; lower their `share`",
                 service.name
             );
             faults.extend(canaries.into_iter().map(|(id, _)| (id, fault.clone())));
@@ -137,9 +137,9 @@ fn primary_of(
     let by_full_name = || named(name).filter(|it| own.stack.is_none() || it.stack.is_some());
     let Some(primary) = in_stack.as_ref().and_then(named).or_else(by_full_name) else {
         let place =
-            own.stack.as_ref().map(|stack| format!(" in the stack {stack}")).unwrap_or_default();
+            own.stack.as_ref().map(|stack| format!(" in stack {stack}")).unwrap_or_default();
         return Err(format!(
-            "there is no service {name}{place} among those of `portolan services`; one that is left to Docker needs the label portolan.enable=true"
+            "there is no service {name}{place} in `portolan services`; a service that is left to Docker needs the label portolan.enable=true"
         ));
     };
     let callers =
@@ -150,15 +150,15 @@ fn primary_of(
         Err(format!("{name} is a canary itself; name the service that has the ports"))
     } else if primary.is_of_swarm() && own.is_of_labels() {
         Err(format!(
-            "{name} is a service of the Swarm, which a container's label cannot join; create a service for the canary"
+            "{name} is a Swarm service, which a container's label cannot join; create a service for the canary"
         ))
     } else if callers(primary).is_some_and(|listed| Some(listed) != callers(own)) {
         Err(format!(
-            "its rules for callers differ from those of {name}; give it the same `from` and `policy`, word for word"
+            "its caller rules differ from those of {name}; give it exactly the same `from` and `policy`"
         ))
     } else if !own.restrictions().is_none() && own.restrictions() != primary.restrictions() {
         Err(format!(
-            "its own `allow`, limits and `client_address` would not hold at the ports of {name}; remove them, or give both services the same"
+            "its own `allow`, limits and `client_address` would not be enforced on the ports of {name}; remove them, or give both services the same settings"
         ))
     } else {
         Ok(primary.id.clone())
@@ -249,7 +249,7 @@ mod tests {
         assert!(
             fault(Service { stack: Some("shop".into()), ..next() })
                 .unwrap()
-                .contains("in the stack shop")
+                .contains("in stack shop")
         );
         let allow = vec!["192.0.2.1/32".parse().unwrap()];
         assert!(fault(Service { allow, ..next() }).unwrap().contains("`allow`"));

@@ -54,7 +54,7 @@ pub enum Exhausted {
     },
     /// Other networks and the nodes' own routes use every available subnet.
     #[error(
-        "no free subnet is left, because networks or nodes' routes use all of them; set the network's subnet (ipam.config.subnet)"
+        "no free subnet is left, because networks or node routes use them all; set the network's subnet (ipam.config.subnet)"
     )]
     Subnets,
     /// The range of published ports is used up.

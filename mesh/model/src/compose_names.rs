@@ -55,7 +55,7 @@ impl ComposeNames {
             let (name, projects) = names.find(|(name, all)| all.len() > 1 && !is_own(name))?;
             let services: Vec<String> = projects.iter().map(|it| format!("{it}_{name}")).collect();
             Some(format!(
-                "on its network {}, the name {name} leads to services of several projects ({}); call them by these full names, or give each project its own network",
+                "on its network {}, the name {name} resolves to services in several projects ({}); call them by these full names, or give each project its own network",
                 network.name,
                 services.join(", ")
             ))

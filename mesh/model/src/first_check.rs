@@ -66,8 +66,11 @@ impl Service {
             .iter()
             .any(|port| port.protocol == Protocol::Tcp && port.mode != PublishMode::Host);
         let is_refusing = self.hold_ms.is_some_and(|hold_ms| hold_ms / 1000 <= first_delay_s);
-        let refusal =
-            if is_refusing { "; its own `hold` ends sooner, so clients are refused" } else { "" };
+        let refusal = if is_refusing {
+            "; its own `hold` expires sooner, so clients are refused"
+        } else {
+            ""
+        };
         // Two tasks at once could corrupt the data.
         let other_order = if has_writable_volume {
             ""
@@ -77,7 +80,7 @@ impl Service {
         (has_clients && first_delay_s >= LONG_DELAY_S).then(|| {
             format!(
                 "each update leaves service {} without a task for at least {first_delay_s} s, because Docker stops its only replica first, \
-                 and checks the health of the new one only after that time{refusal}; give the health check an interval of 2 s and a start period that covers the start\
+                 and waits that long before checking the new one's health{refusal}; give the health check an interval of 2 s and a start period that covers startup\
                  {other_order} (docs/deployments.md#with-a-health-check)",
                 self.name
             )

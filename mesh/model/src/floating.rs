@@ -277,11 +277,11 @@ impl Explain for AddressError {
                 "write one without a prefix length, such as 192.0.2.100",
             ),
             Self::NotUnicast(ip) => Mistake::new(
-                format!("{ip} is not an address that other machines can dial"),
-                "choose a free one of your network",
+                format!("{ip} is not an address that other machines can connect to"),
+                "choose a free address on your network",
             ),
             Self::Link(text) => Mistake::new(
-                format!("'{text}' is not the name of a link"),
+                format!("'{text}' is not an interface name"),
                 "write one as `ip link` shows it, such as eth1",
             ),
         }
@@ -339,7 +339,7 @@ impl Snapshot {
             IpAddr::V6(ip) => ip.to_bits() >> 32 == ipv6_prefix(network.vni).0.to_bits() >> 32,
         })?;
         Some(format!(
-            "it is inside the overlay network {0} ({1}); choose an address of the nodes' own network, or run `portolan network move {0}`",
+            "it is inside the overlay network {0} ({1}); choose an address on the nodes' own network, or run `portolan network move {0}`",
             network.name, network.subnet
         ))
     }

@@ -87,14 +87,14 @@ impl Explain for NameError {
         match self {
             Self::Empty => Mistake::new(
                 "the name is empty",
-                format!("give 1 to {MAX_NAME} letters, digits, '-', '_' or '.'"),
+                format!("use 1 to {MAX_NAME} letters, digits, '-', '_' or '.'"),
             ),
             Self::TooLong(name) => {
                 Mistake::new(format!("'{name}' is longer than {MAX_NAME} characters"), "shorten it")
             }
             Self::Character { name, character } => Mistake::new(
                 format!("'{name}': '{character}' is not allowed there"),
-                "use letters, digits, and '-', '_', '.' after the first",
+                "use letters, digits, and '-', '_', '.' after the first character",
             ),
         }
     }

@@ -72,19 +72,19 @@ remedies! {
         "restart the agent with `docker service update --force portolan_agent`";
     StartDocker = "start Docker (`systemctl start docker`)",
         "start Docker";
-    FilterDrainedNode = "start an agent there, or block these ports in its chain DOCKER-USER",
-        "make it active, run `portolan swarm install` on a manager and drain it again, or block these ports in its chain DOCKER-USER";
+    FilterDrainedNode = "start an agent there, or block these ports in its DOCKER-USER chain",
+        "make it active, run `portolan swarm install` on a manager and drain it again, or block these ports in its DOCKER-USER chain";
     StartPeerAgent = "start its agent, or read that agent's log",
-        "Swarm runs none on a drained node, and `docker service ps --no-trunc portolan_agent` on a manager shows other causes";
+        "Swarm runs no agent on a drained node, and `docker service ps --no-trunc portolan_agent` on a manager shows other causes";
     StartOrCleanPeer = "start the agent, or run `portolan leave --clean` there",
         "see `docker service ps --no-trunc portolan_agent` on a manager";
     Rejoin = "clean it with `portolan leave --clean`, or start the agent with a new --join-token",
-        "let the node leave the Swarm and join it again (docs/security.md)";
-    ChooseSigner = "choose a signer whose `portolan identity` is right; on each node that differs from it, start the agent with a new --join-token",
+        "make the node leave the Swarm and rejoin it (docs/security.md)";
+    ChooseSigner = "choose a signer whose `portolan identity` is correct; on each node that differs from it, start the agent with a new --join-token",
         REPAIR;
     RenewAdmission = "start the agent with a new --join-token",
         REPAIR;
-    ReplaceSigners = "docs/security.md says how to replace lost signers",
+    ReplaceSigners = "docs/security.md explains how to replace lost signers",
         REPAIR;
     LeaveOtherCluster = "if this machine was in another cluster, run `portolan leave --clean` here",
         REPAIR;
@@ -92,20 +92,20 @@ remedies! {
         REPAIR;
     CompareIdentitiesAndKeys = "compare `portolan identity` and `portolan keys` with those of a member",
         REPAIR;
-    AdmitPeer = "`portolan status` on that node says how it gets one",
+    AdmitPeer = "`portolan status` on that node shows how to get one",
         REPAIR;
-    CheckManager = "`portolan status` on a manager tells more",
-        "if the agents of the managers run, run `portolan swarm install` on one";
+    CheckManager = "run `portolan status` on a manager for details",
+        "if the managers' agents are running, run `portolan swarm install` on a manager";
     RestoreName = "start the agent with that --name, or if this machine is a clone, give it a new --join-token",
-        "give the machine that host name again, or if it is a clone, remove its volume portolan_state";
+        "restore that host name, or if the machine is a clone, remove its portolan_state volume";
     GetAdmission = "start this agent with a --join-token, which `portolan join-token` prints on a signer; in a Swarm, a manager's agent admits the node",
         "a manager's agent admits the node; if none does, run `portolan swarm install` on a manager";
     GiveToken = "give it a --join-token",
         REPAIR;
     UseSwarmAddress = "let the node reach the managers from that address, or admit it with a --join-token",
         "let the node reach the managers from that address";
-    RenameClone = "give it a name of its own (--name)",
-        "give it a host name of its own";
+    RenameClone = "give it a unique name (--name)",
+        "give it a unique host name";
     RenameThisNode = "give this node another --name",
         "give this machine another host name";
     ChooseName = "choose another --name",

@@ -52,7 +52,7 @@ impl Roles {
         let mut names: Vec<&str> = self.signers.values().map(String::as_str).collect();
         names.sort_unstable();
         if names.is_empty() {
-            return "no node is a signer, see `portolan identity`".to_owned();
+            return "no node is a signer; see `portolan identity`".to_owned();
         }
         format!("do it on {}", names.join(" or "))
     }

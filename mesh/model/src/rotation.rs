@@ -201,7 +201,7 @@ impl Snapshot {
     pub fn describe_node(&self, id: &NodeId) -> String {
         let reason = match self.nodes.get(id).map(|node| node.state) {
             _ if self.is_drained(id) => " (drained in the Swarm)",
-            _ if self.silent.contains(id) => " (the node does not answer)",
+            _ if self.silent.contains(id) => " (the node is unreachable)",
             None if self.away.contains_key(id) => " (its agent is down)",
             None => return "a node that has left the cluster".to_owned(),
             Some(NodeState::Draining) => " (drained by `portolan node drain`)",

@@ -202,7 +202,7 @@ impl Explain for RuleError {
             ),
             Self::Ports => Mistake::new(
                 "it has no valid port",
-                "write one from 1 to 65535, as in db:5432, web:8000-8010 or dns:53/udp, and a comma between two rules",
+                "write one from 1 to 65535, as in db:5432, web:8000-8010 or dns:53/udp, and separate rules with commas",
             ),
         }
     }

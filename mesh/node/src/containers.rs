@@ -227,7 +227,7 @@ fn is_intruder(task: &DesiredTask, service: &Service) -> bool {
 
 fn intruder(task: &DesiredTask, service: &Service) -> Finding {
     let text = format!(
-        "its label portolan.service names service {} of the Swarm, but only the Swarm can start tasks of that service; \
+        "its label portolan.service names Swarm service {}, but only the Swarm can start that service's tasks; \
          change the label, or scale the service",
         service.name
     );

@@ -38,11 +38,11 @@ pub enum DeclareError {
     )]
     NameTaken { service: String, holder: String, network: String },
     #[error(
-        "the cluster would publish {wanted} ports, but this node can serve only {most}, because its limit of open files is {open_files}; publish fewer ports, or {remedy}", remedy = Remedy::RaiseFileLimitEverywhere, most = limit.ports, open_files = limit.open_files
+        "the cluster would publish {wanted} ports, but this node can serve only {most}, because its open file limit is {open_files}; publish fewer ports, or {remedy}", remedy = Remedy::RaiseFileLimitEverywhere, most = limit.ports, open_files = limit.open_files
     )]
     TooManyPorts { wanted: usize, limit: PortLimit },
     #[error(
-        "this node needs {wanted} records for its services, networks and tasks, but node {node} can hold only {most} of one node; {remedy}"
+        "this node needs {wanted} records for its services, networks and tasks, but node {node} can store only {most} per node; {remedy}"
     )]
     TooManyRecords { wanted: usize, most: usize, node: String, remedy: &'static str },
     #[error(
@@ -54,7 +54,7 @@ pub enum DeclareError {
     )]
     SubnetOfNodes { name: String, subnet: String, node: String, range: String },
     #[error(
-        "Docker chose subnet {present} of network {name}; remove the network from Docker, and create it with another --subnet"
+        "Docker chose subnet {present} for network {name}; remove the network from Docker, and create it with another --subnet"
     )]
     SubnetOfDocker { name: String, present: String },
     #[error("there is no network '{0}'; `portolan networks` lists them")]

@@ -153,7 +153,7 @@ impl Node {
             let containers: Vec<&str> = tasks.map(|t| t.name.as_str()).take(NAMED).collect();
             let text = format!(
                 "a stack file declares it, so only the labels portolan.service, .slot, .weight and .enable \
-                 of container {} count; change the file, or run `portolan rm {name}` to use all labels again",
+                 of container {} apply; change the file, or run `portolan rm {name}` to use all labels again",
                 containers.join(", ")
             );
             self.docker_refusals.push(Finding { service: Some(id.clone()), subject: None, text });

@@ -134,7 +134,7 @@ impl Node {
         };
         view.service.is_of_labels().then(|| {
             format!(
-                "{} and {} disagree on {labels}, and the newer container decides for all; give them the same labels, or different names with portolan.service",
+                "{} and {} disagree on {labels}, and the newer container's labels apply to all; give them the same labels, or different names with portolan.service",
                 self.described(other),
                 self.described(newest)
             )
@@ -148,7 +148,7 @@ impl Node {
             let first: &TaskView = holders.entry(task.task.slot).or_insert(task);
             (first.node != task.node).then(|| {
                 format!(
-                    "{} has the name of a task on {}, so the name leads to both; change or remove the label portolan.slot",
+                    "{} has the same name as a task on {}, so the name refers to both; change or remove the label portolan.slot",
                     self.described(task),
                     self.snapshot.node_name(&first.node)
                 )

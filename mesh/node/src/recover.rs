@@ -41,7 +41,7 @@ impl Node {
     pub fn recovery_notice(&self) -> Option<String> {
         let count = self.state.tasks.values().filter(|task| task.recovered).count();
         (count > 0).then(|| format!(
-            "this node has lost its state, and does not know the services of {count} tasks that are still attached; add them again with `portolan task add` or their stack file, or remove them with `portolan detach`"
+            "this node lost its state and does not know the services of {count} tasks that are still attached; add them again with `portolan task add` or their stack file, or remove them with `portolan detach`"
         ))
     }
 

@@ -37,7 +37,7 @@ impl Node {
         let remedy = if most < self.max_records as usize {
             "upgrade that node first"
         } else {
-            "apply a part of the services on another node"
+            "apply some of the services on another node"
         };
         Err(DeclareError::TooManyRecords { wanted, most, node: node.to_owned(), remedy })
     }

@@ -226,9 +226,7 @@ mod hexadecimal {
         let pairs = digits.as_bytes().chunks(2);
         let byte = |pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok();
         let bytes: Option<Vec<u8>> = pairs.map(byte).collect();
-        bytes.ok_or_else(|| {
-            D::Error::custom("a record contains other characters than hexadecimal digits")
-        })
+        bytes.ok_or_else(|| D::Error::custom("a record contains non-hexadecimal characters"))
     }
 }
 

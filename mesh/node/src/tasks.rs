@@ -50,7 +50,7 @@ pub enum TaskError {
     #[error("slot 0 does not exist; the first slot is 1")]
     SlotZero,
     #[error(
-        "{0} is an overlay address, and Portolan assigns these itself; name the task's network namespace with --netns or --pid"
+        "{0} is an overlay address, and Portolan assigns those itself; specify the task's network namespace with --netns or --pid"
     )]
     OverlayAddress(IpAddr),
     #[error(
@@ -60,11 +60,11 @@ pub enum TaskError {
     #[error("{0} cannot be the address of a task")]
     NoAddress(IpAddr),
     #[error(
-        "{0} is an attachment, and only tasks of services can be drained; `portolan detach` removes it"
+        "{0} is an attachment, and only service tasks can be drained; `portolan detach` removes it"
     )]
     NotDrainable(TaskId),
     #[error(
-        "this node is draining, so its tasks get no new flows; `portolan node activate` ends the drain"
+        "this node is draining, so its tasks get no new connections; `portolan node activate` ends the drain"
     )]
     NodeDrains,
     #[error("an attachment needs a network namespace: --netns PATH or --pid N")]

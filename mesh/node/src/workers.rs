@@ -176,7 +176,7 @@ impl Node {
         let services = used.into_iter().filter_map(|id| Some(&snapshot.services.get(id)?.service));
         let lost = services.filter(|it| it.is_operators()).filter_map(|service| {
             let text = if self.rollbacks.contains_key(&service.id) {
-                "the signers have gone back to an earlier declaration of it"
+                "the signers reverted to an earlier declaration of it"
             } else if self.catalog.is_known_to_signers(&service.id) {
                 return None;
             } else {

@@ -58,7 +58,7 @@ impl<'a> At<'a> {
 
     fn variable(&self, text: &str) {
         self.error(
-            format!("variables are not filled in: {}", quoted(text)),
+            format!("variables are not substituted: {}", quoted(text)),
             "write the value, or use the output of `docker compose config`",
         );
     }

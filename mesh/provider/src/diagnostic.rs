@@ -171,7 +171,7 @@ impl Report {
                 wrong.sort_by_key(|d| (d.line, d.column));
                 if wrong.len() > MAX_LISTED {
                     let message = format!("{MAX_LISTED} of {} problems are shown", wrong.len());
-                    let remedy = Some("correct these, and check the file again");
+                    let remedy = Some("fix these, then check the file again");
                     wrong.truncate(MAX_LISTED);
                     wrong.push(Diagnostic::of_object(&self.source, "", &message, remedy));
                 }

@@ -36,7 +36,7 @@ impl Explain for DurationError {
             Self::TooLong(text) => {
                 Mistake::new(format!("{text} is too long"), "the maximum is 1000h")
             }
-            Self::HoldTooLong => Mistake::new("no client waits so long", "write 10m or less"),
+            Self::HoldTooLong => Mistake::new("no client waits that long", "write 10m or less"),
         }
     }
 }

@@ -169,11 +169,11 @@ fn read_options(at: &At<'_>, service: &mut Service) {
             let meant = restrictions::key_like(field.name, &field.value);
             let meant = meant.filter(|key| !given.contains(key));
             if let Some(key) = meant {
-                field.value.add_effect(&format!("so it counts as {LABEL_PREFIX}{key}"));
+                field.value.add_effect(&format!("so it is treated as {LABEL_PREFIX}{key}"));
                 restrictions::read(key, &field.value, service);
             }
             if let Some(side) = rules::side_like(field.name) {
-                let lead = if meant.is_some() { "and" } else { "so it counts" };
+                let lead = if meant.is_some() { "and" } else { "so it is treated" };
                 field.value.add_effect(&format!("{lead} as {LABEL_PREFIX}{}", side.key()));
                 rules::read(&field.value, side, service);
             }
@@ -222,7 +222,7 @@ fn join(at: &At<'_>, service: &mut Service) {
         };
         if name.as_str() == INGRESS_NETWORK {
             item.error(
-                "the network ingress is built in",
+                "the ingress network is built in",
                 "remove it: every service with published ports is on it",
             );
         } else if service.networks.iter().all(|place| place.name != name) {

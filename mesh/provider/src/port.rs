@@ -54,7 +54,7 @@ impl Explain for PortError {
             ),
             Self::Lengths { published, target } => Mistake::new(
                 format!(
-                    "the published ports {published} and the target ports {target} differ in number"
+                    "the published ports {published} and the target ports {target} are ranges of different lengths"
                 ),
                 "give both ranges the same length",
             ),

@@ -105,9 +105,11 @@ impl BehindProxy {
 
         let situation = match &self.suspected_proxy {
             Some(proxy) => {
-                format!("if {proxy} forwards requests to service {name}, each update loses some")
+                format!(
+                    "if {proxy} forwards requests to service {name}, each update drops some of them"
+                )
             }
-            None => format!("service {name} is behind a proxy, and each update loses requests"),
+            None => format!("service {name} is behind a proxy, and each update drops requests"),
         };
         let limit = if self.stops_all_tasks && self.must_stop_first {
             ". A short gap remains, because its old task has to stop before the new one starts"

@@ -176,7 +176,7 @@ fn read_name(in_file: Option<&At<'_>>, asked: Option<&str>, report: &Report) -> 
             .parse::<ServiceId>()
             .map_err(|error| {
                 let mut fault = Fault::of(&error);
-                fault.message = format!("the name of the stack: {}", fault.message);
+                fault.message = format!("the stack name: {}", fault.message);
                 report.add(None, "", fault);
             })
             .ok(),

@@ -44,13 +44,13 @@ impl Explain for SubnetError {
             ),
             Self::IpV6(range) => Mistake::new(
                 format!("{range} is IPv6, which networks do not support yet"),
-                "give an IPv4 subnet, or leave it out to have one chosen",
+                "give an IPv4 subnet, or omit it to let Portolan choose one",
             ),
             Self::Small(subnet) => Mistake::new(
                 format!(
                     "{subnet} is too small: it needs room for the slices of several nodes, and a quarter is reserved for virtual addresses"
                 ),
-                format!("give a /{LONGEST_PREFIX} or a larger one"),
+                format!("give a /{LONGEST_PREFIX} or a larger subnet"),
             ),
             Self::Reserved { subnet, range, what } => Mistake::new(
                 format!("{subnet} overlaps {range}, which is reserved for {what}"),

@@ -55,7 +55,7 @@ impl Node {
     pub(crate) fn parse(text: &str) -> Result<Self, (Option<Position>, Fault)> {
         if text.len() > MAX_BYTES {
             let fault = Fault::new(
-                format!("the file has {} bytes, more than the maximum of {MAX_BYTES}", text.len()),
+                format!("the file is {} bytes, more than the maximum of {MAX_BYTES}", text.len()),
                 "split it into several stacks",
             );
             return Err((None, fault));
@@ -94,7 +94,7 @@ fn pasting_remedy(text: &str, at: Position) -> Option<&'static str> {
             return Some("remove the lines with ```, which are Markdown");
         }
         line.contains('\u{a0}').then_some(
-            "replace the no-break spaces (U+00A0) in this line or the one before with spaces",
+            "replace the non-breaking spaces (U+00A0) on this line or the previous one with regular spaces",
         )
     })
 }
@@ -104,7 +104,7 @@ fn fault_of(error: &Error) -> Fault {
         // The error is below an alias. The reported position is that of the alias.
         Error::AliasError { error, .. } => fault_of(error),
         Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => Fault::new(
-            format!("the file is nested deeper than {MAX_DEPTH} levels"),
+            format!("the file is nested more than {MAX_DEPTH} levels deep"),
             "flatten it here",
         ),
         Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => Fault::new(

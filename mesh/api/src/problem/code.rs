@@ -125,13 +125,13 @@ impl Code {
 
 codes! {
     // The node itself.
-    StateRestored = "state_restored", Error, Text, "check `portolan tasks`; this notice ends with the next start of the agent";
-    StateNotSaved = "state_not_saved", Error, Text, "give the state directory room, and make it writable";
+    StateRestored = "state_restored", Error, Text, "check `portolan tasks`; this notice clears when the agent restarts";
+    StateNotSaved = "state_not_saved", Error, Text, "make sure the state directory is writable and has free space";
     StateLost = "state_lost", Error, Text, "`portolan tasks` lists the tasks without a service";
     TooManyRecords = "too_many_records", Error, Text, "declare fewer services and tasks on this node";
-    RecordsNotPublished = "records_not_published", Error, Text, "the agent's log tells more";
-    StackNotApplied = "stack_not_applied", Error, Text, "change the stack file, or remove what is in its way";
-    ReloadRefused = "reload_refused", Error, Text, "`portolan check` tests the configuration; then reload again";
+    RecordsNotPublished = "records_not_published", Error, Text, "see the agent's log for details";
+    StackNotApplied = "stack_not_applied", Error, Text, "change the stack file, or remove whatever conflicts with it";
+    ReloadRefused = "reload_refused", Error, Text, "test the configuration with `portolan check`, then reload again";
 
     // Identities.
     NodeRemoved = "node_removed", Error, Subject, "`portolan identity` on a member lists the admitted nodes";
@@ -143,16 +143,16 @@ codes! {
     RostersDiffer = "rosters_differ", Error, Subject, "compare `portolan identity` on these nodes";
     HiddenSigner = "hidden_signer", Error, Subject, "`portolan identity` lists the key";
     SecondCluster = "second_cluster", Error, Subject, "`portolan identity` on that node shows its cluster";
-    RosterNearLimit = "roster_near_limit", Warning, Text, "plan a new cluster, because none can admit nodes beyond the limit";
+    RosterNearLimit = "roster_near_limit", Warning, Text, "plan a new cluster, because a cluster cannot admit nodes beyond the limit";
     NeedsManager = "needs_manager", Error, Text, "do this on a manager";
-    WorkerDistrusted = "worker_distrusted", Error, Subject, "if the node may be stolen, remove it with `docker node rm --force` or `portolan node remove`; otherwise run `portolan identity restrict on` on a manager again";
-    WeightUnconfirmed = "weight_unconfirmed", Warning, Subject, "give its service the container labels `portolan.image_labels=true` and `portolan.weight=N`, with the image's weight; if the image has no weight, treat that node as stolen (docs/security.md)";
-    TasksUnchecked = "tasks_unchecked", Warning, Subject, "check that `docker node ls` works on the managers, and that their agents run";
+    WorkerDistrusted = "worker_distrusted", Error, Subject, "if the node may be compromised, remove it with `docker node rm --force` or `portolan node remove`; otherwise run `portolan identity restrict on` on a manager again";
+    WeightUnconfirmed = "weight_unconfirmed", Warning, Subject, "give its service the container labels `portolan.image_labels=true` and `portolan.weight=N`, with the image's weight; if the image has no weight, treat that node as compromised (docs/security.md)";
+    TasksUnchecked = "tasks_unchecked", Warning, Subject, "check that `docker node ls` works on the managers, and that their agents are running";
     RestrictionIgnored = "restriction_ignored", Error, Subject, "upgrade its agent";
-    RestrictionDiffers = "restriction_differs", Error, Subject, "start the agent of a signer; if this node is one, run `portolan identity restrict on` or `off`";
-    DeclarationLost = "declaration_lost", Warning, Subject, "apply its latest stack file on a signer again";
-    SignerRecovering = "signer_recovering", Error, Subject, "start the agents of the workers, or remove the nodes that are gone";
-    IdentityNotSaved = "identity_not_saved", Error, Text, "give the state directory room, and make it writable";
+    RestrictionDiffers = "restriction_differs", Error, Subject, "start the agent on a signer; if this node is a signer, run `portolan identity restrict on` or `off`";
+    DeclarationLost = "declaration_lost", Warning, Subject, "reapply its latest stack file on a signer";
+    SignerRecovering = "signer_recovering", Error, Subject, "start the workers' agents, or remove the nodes that are gone";
+    IdentityNotSaved = "identity_not_saved", Error, Text, "make sure the state directory is writable and has free space";
     SwarmAdmissionFailed = "swarm_admission_failed", Error, Text, Remedy::CheckManager;
     SwarmRosterFailed = "swarm_roster_failed", Error, Text, "check that `docker node ls` works on this manager";
 
@@ -160,66 +160,66 @@ codes! {
     DockerUnreachable = "docker_unreachable", Error, Text, "check that `docker info` works on this node";
     DockerTroubled = "docker_troubled", Error, Text, "read the Docker engine's log, and restart the engine if it keeps hanging";
     DockerObjectInvalid = "docker_object_invalid", Error, Text, "`docker inspect` shows the object";
-    DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the labels or ports of the service (docs/options.md)";
-    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the kernel module ip_vs, or remove the named cause (docs/edge-cases.md)";
-    DockerVipsLeftToIpvs = "docker_vips_left_to_ipvs", Warning, Text, "remove the named cause, or set docker_vips to auto";
+    DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the service's labels or ports (docs/options.md)";
+    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the ip_vs kernel module, or fix the reported cause (docs/edge-cases.md)";
+    DockerVipsLeftToIpvs = "docker_vips_left_to_ipvs", Warning, Text, "fix the reported cause, or set docker_vips to auto";
     SwarmPortTaken = "swarm_port_taken", Error, Text, "give the agent another port";
-    SwarmNodeWithoutAgent = "swarm_node_without_agent", Error, Subject, "`portolan netcheck` on a manager tells more";
+    SwarmNodeWithoutAgent = "swarm_node_without_agent", Error, Subject, "run `portolan netcheck` on a manager for details";
     SwarmManagersWithoutAgent = "swarm_managers_without_agent", Error, Subject, "start an agent on a manager";
 
     // The kernel and the planes.
-    OverlayFailed = "overlay_failed", Error, Text, "the agent tries again; `portolan verify` shows what the kernel lacks";
+    OverlayFailed = "overlay_failed", Error, Text, "the agent will retry; `portolan verify` shows what is missing from the kernel";
     NetfilterFailed = "netfilter_failed", Error, Text, "check that `nft list ruleset` works on this node (docs/host.md)";
-    RelayFailed = "relay_failed", Error, Text, "the agent's log tells more";
-    FastPathFailed = "fast_path_failed", Error, Text, "`portolan verify` tells more, and docs/limits.md lists what the fast path needs";
-    PortFlooded = "port_flooded", Warning, Text, "`portolan top` names the busiest clients; ban or limit them, or spread them over more nodes (docs/clients.md)";
+    RelayFailed = "relay_failed", Error, Text, "see the agent's log for details";
+    FastPathFailed = "fast_path_failed", Error, Text, "run `portolan verify` for details; docs/limits.md lists what the fast path needs";
+    PortFlooded = "port_flooded", Warning, Text, "`portolan top` shows the busiest clients; ban or limit them, or spread them over more nodes (docs/clients.md)";
     FlowTableFull = "flow_table_full", Warning, Text, "shorten `idle_timeout` or `udp_idle_timeout`, or raise `fast_path_flows` (docs/portolan.toml)";
     LimitReached = "limit_reached", Warning, Text, "docs/limits.md lists the limits";
     PortNotServed = "port_not_served", Error, Text, "`portolan explain PORT` shows the port on all nodes";
     PortNotOnFastPath = "port_not_on_fast_path", Error, Text, "`portolan explain PORT` shows what serves it on each node";
-    FirewallRuleRefusesClients = "firewall_rule_refuses_clients", Error, Text, "move the rule to a chain with the hook prerouting, which all clients pass (docs/host.md)";
-    DeliveryRefused = "delivery_refused", Warning, Text, "remove that cause and replace the task, or set `delivery` to `overlay` if its server listens on all addresses (docs/networks.md)";
-    Ipv6Unavailable = "ipv6_unavailable", Error, Text, "turn IPv6 on in this node's kernel, or remove `ipv6` from the service";
-    DnsFailed = "dns_failed", Error, Text, "the agent tries again; its log tells more";
+    FirewallRuleRefusesClients = "firewall_rule_refuses_clients", Error, Text, "move the rule to a chain on the prerouting hook, which sees all clients (docs/host.md)";
+    DeliveryRefused = "delivery_refused", Warning, Text, "fix the cause and replace the task, or set `delivery` to `overlay` if its server listens on all addresses (docs/networks.md)";
+    Ipv6Unavailable = "ipv6_unavailable", Error, Text, "enable IPv6 in this node's kernel, or remove `ipv6` from the service";
+    DnsFailed = "dns_failed", Error, Text, "the agent will retry; see its log for details";
     TaskFailed = "task_failed", Error, Text, "`portolan tasks` on this node shows the task";
 
     // What clients get.
     ClientsFail = "clients_fail", Error, Subject, "`portolan verify --ports` finds the step that fails, and `portolan trace CLIENT` follows one client";
     AnswersLost = "answers_lost", Warning, Subject, "check this node's route to the clients with `ip route get CLIENT`; forged SYNs look the same";
     PortTestFails = "port_test_fails", Error, Text, "`portolan verify --ports` tries all nodes and tasks, and docs/troubleshooting.md explains the steps";
-    PortPartlyReachable = "port_partly_reachable", Warning, Text, "if the network closes the port between the nodes on purpose, this ends with the agent's next start";
+    PortPartlyReachable = "port_partly_reachable", Warning, Text, "if the network blocks the port between nodes on purpose, this warning clears when the agent restarts";
     PortClosed = "port_closed", Error, Text, "read the application's log, or restart its tasks";
-    DnsServerIgnoresClients = "dns_server_ignores_clients", Error, Subject, "remove `local-service` from dnsmasq or choose the listening mode ALL in Pi-hole, and name your clients in `portolan.allow` if the node is public; in a Swarm, the label `portolan.enable=false` gives the port back to Swarm's mesh instead";
+    DnsServerIgnoresClients = "dns_server_ignores_clients", Error, Subject, "remove `local-service` from dnsmasq or set Pi-hole's listening mode to ALL, and list your clients in `portolan.allow` if the node is public; in a Swarm, the label `portolan.enable=false` gives the port back to Swarm's mesh instead";
     TaskNotListening = "task_not_listening", Warning, Text, "read the application's log, or restart the task";
     PortNeverOpened = "port_never_opened", Warning, Text, "check the target port, and that the application listens on all addresses, not only on 127.0.0.1";
 
-    TargetPortWrong = "target_port_wrong", Warning, Subject, "publish a port at which the task listens, and let it listen on all addresses";
-    HistoryNotSaved = "history_not_saved", Warning, Subject, "give the state directory room, and make it writable";
-    CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/edge-cases.md says where a canary gets its share";
-    BansNotEnforced = "bans_not_enforced", Error, Text, "the agent tries again; its log tells more";
-    BansNotSaved = "bans_not_saved", Error, Text, "give the state directory room, and make it writable";
-    BansFull = "bans_full", Warning, Text, "lift some with `portolan unban`, shorten the bantime of fail2ban, or move lasting bans to a block list (docs/clients.md)";
-    BanRefused = "ban_refused", Warning, Subject, "the agent's log names the clients; remove the cause or add them to the jail's `ignoreip`, and run `fail2ban-client unban ADDRESS` (docs/clients.md)";
+    TargetPortWrong = "target_port_wrong", Warning, Subject, "publish a port that the task listens on, and make it listen on all addresses";
+    HistoryNotSaved = "history_not_saved", Warning, Subject, "make sure the state directory is writable and has free space";
+    CanaryIncomplete = "canary_incomplete", Warning, Text, "docs/edge-cases.md explains where a canary gets its share";
+    BansNotEnforced = "bans_not_enforced", Error, Text, "the agent will retry; see its log for details";
+    BansNotSaved = "bans_not_saved", Error, Text, "make sure the state directory is writable and has free space";
+    BansFull = "bans_full", Warning, Text, "lift some with `portolan unban`, shorten fail2ban's `bantime`, or move long-term bans to a block list (docs/clients.md)";
+    BanRefused = "ban_refused", Warning, Subject, "the agent's log lists the clients; fix the cause or add them to the jail's `ignoreip`, and run `fail2ban-client unban ADDRESS` (docs/clients.md)";
     BansDiffer = "bans_differ", Warning, Text, "compare `portolan bans` on the nodes, and run `portolan netcheck`";
     LimitsNotEnforced = "limits_not_enforced", Warning, Text, "`portolan explain SERVICE` shows what serves the port on each node (docs/clients.md)";
-    RestrictionNotEnforced = "restriction_not_enforced", Warning, Text, "`portolan explain SERVICE` shows each way to its ports (docs/limits.md)";
+    RestrictionNotEnforced = "restriction_not_enforced", Warning, Text, "`portolan explain SERVICE` shows every path to its ports (docs/limits.md)";
     BootUnitMissing = "boot_unit_missing", Warning, Subject, "install the unit (docs/host.md)";
-    BootUnitFailed = "boot_unit_failed", Warning, Subject, "`journalctl -b -u portolan-boot` tells more; remove the cause, and restart that unit to clear this warning";
+    BootUnitFailed = "boot_unit_failed", Warning, Subject, "see `journalctl -b -u portolan-boot` for details; fix the cause, then restart that unit to clear this warning";
     SavedRulesetOutdated = "saved_ruleset_outdated", Warning, Text, "save the ruleset again, or delete the table `netdev portolan_overlay` from the file";
-    ClientAddressUnavailable = "client_address_unavailable", Error, Text, "remove that cause, use the PROXY protocol, or remove `client_address` (docs/clients.md)";
+    ClientAddressUnavailable = "client_address_unavailable", Error, Text, "fix the cause, use the PROXY protocol, or remove `client_address` (docs/clients.md)";
 
     // Other members.
-    MemberDown = "member_down", Error, Subject, "`portolan netcheck` tells more";
+    MemberDown = "member_down", Error, Subject, "run `portolan netcheck` for details";
     MemberUnsupported = "member_unsupported", Error, Subject, "upgrade that node one release at a time, up to this version (docs/swarm.md)";
-    NodeIsolated = "node_isolated", Error, Subject, "`portolan netcheck` tells more";
-    NodeSilent = "node_silent", Error, Subject, "`portolan netcheck` tells more";
+    NodeIsolated = "node_isolated", Error, Subject, "run `portolan netcheck` for details";
+    NodeSilent = "node_silent", Error, Subject, "run `portolan netcheck` for details";
     AgentSilent = "agent_silent", Error, Subject, "start the agent on that node";
-    JoinFailed = "join_failed", Error, Text, "`portolan netcheck` tells more";
-    GossipUdpLost = "gossip_udp_lost", Error, Subject, "`portolan netcheck` tells more";
-    GossipTcpLost = "gossip_tcp_lost", Error, Subject, "`portolan netcheck` tells more";
-    OverlayPacketsLost = "overlay_packets_lost", Error, Subject, "`portolan netcheck` tells more";
-    OverlayChecksumsWrong = "overlay_checksums_wrong", Error, Subject, "`portolan netcheck` tells more";
-    OverlayLargePacketsLost = "overlay_large_packets_lost", Error, Subject, "`portolan netcheck` tells more";
+    JoinFailed = "join_failed", Error, Text, "run `portolan netcheck` for details";
+    GossipUdpLost = "gossip_udp_lost", Error, Subject, "run `portolan netcheck` for details";
+    GossipTcpLost = "gossip_tcp_lost", Error, Subject, "run `portolan netcheck` for details";
+    OverlayPacketsLost = "overlay_packets_lost", Error, Subject, "run `portolan netcheck` for details";
+    OverlayChecksumsWrong = "overlay_checksums_wrong", Error, Subject, "run `portolan netcheck` for details";
+    OverlayLargePacketsLost = "overlay_large_packets_lost", Error, Subject, "run `portolan netcheck` for details";
     NameTaken = "name_taken", Error, Text, "rename one of the two machines";
 
     // Networks, addresses and services.
@@ -228,26 +228,26 @@ codes! {
     AddressShared = "address_shared", Error, Subject, "restart one of the tasks, which gives it a new address";
     SubnetOverlapsRoute = "subnet_overlaps_route", Error, Text, "`portolan networks` shows the subnets";
     EncryptionExcludesNode = "encryption_excludes_node", Error, Text, "`portolan encryption` lists the nodes";
-    EncryptionUnguarded = "encryption_unguarded", Error, Text, "the agent's log tells why the kernel refuses the eBPF program";
+    EncryptionUnguarded = "encryption_unguarded", Error, Text, "the agent's log shows why the kernel rejected the eBPF program";
     TunnelBypassed = "tunnel_bypassed", Error, Text, "`ip rule` lists the routing rules (docs/encryption.md)";
     TunnelMayStall = "tunnel_may_stall", Warning, Subject, "turn threaded NAPI off (docs/encryption.md)";
     NetworkNotEncrypted = "network_not_encrypted", Error, Subject, "`portolan encryption` shows the state";
     OverlayExposed = "overlay_exposed", Error, Subject, "`portolan encryption` shows the state";
     DockerNetworksExposed = "docker_networks_exposed", Warning, Subject, "`portolan encryption` lists the networks";
-    DockerPairInClearText = "docker_pair_in_clear_text", Error, Text, "`portolan status` on that node tells more";
+    DockerPairInClearText = "docker_pair_in_clear_text", Error, Text, "run `portolan status` on that node for details";
     DockerPairCutOff = "docker_pair_cut_off", Error, Text, "`portolan encryption` lists the nodes";
     DockerMtuNotLowered = "docker_mtu_not_lowered", Warning, Text, "restart the container";
     AddressFailed = "address_failed", Error, Text, "`portolan addresses` shows the holder and the candidates";
-    RulesNotEnforced = "rules_not_enforced", Error, Text, "remove the cause, or the rules (docs/rules.md)";
-    RulesMissCallers = "rules_miss_callers", Warning, Text, "run a current agent on each node; a caller that stays hidden can dial `tasks.NAME` (docs/edge-cases.md)";
+    RulesNotEnforced = "rules_not_enforced", Error, Text, "fix the cause, or remove the rules (docs/rules.md)";
+    RulesMissCallers = "rules_miss_callers", Warning, Text, "run an up-to-date agent on every node; a caller that is still hidden can connect to `tasks.NAME` (docs/edge-cases.md)";
     RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
-    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows if an agent is missing; otherwise restart the container, or recreate its service (docs/edge-cases.md)";
-    RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "write the name that `portolan map` shows; aliases and domains do not work";
-    UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "check that the kernel has the module udp_diag, or restart the senders after an update";
-    ServiceConflict = "service_conflict", Error, Text, "`portolan explain SERVICE` tells more";
-    ServiceTasksFail = "service_tasks_fail", Error, Subject, "`portolan explain SERVICE` tells more";
+    RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows whether an agent is missing; otherwise restart the container, or recreate its service (docs/edge-cases.md)";
+    RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "use the name that `portolan map` shows; aliases and domains do not work";
+    UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "check that the kernel has the udp_diag module, or restart the senders after an update";
+    ServiceConflict = "service_conflict", Error, Text, "run `portolan explain SERVICE` for details";
+    ServiceTasksFail = "service_tasks_fail", Error, Subject, "run `portolan explain SERVICE` for details";
     ServiceTasksUnreported = "service_tasks_unreported", Error, Subject, "`portolan nodes` lists the nodes with an agent";
-    ServiceOnLastResort = "service_on_last_resort", Error, Subject, "start a task on a node that works";
+    ServiceOnLastResort = "service_on_last_resort", Error, Subject, "start a task on a healthy node";
     ServiceOnCanary = "service_on_canary", Warning, Subject, "`portolan explain SERVICE` shows its tasks and those of its canaries";
-    ServiceOutOfRotation = "service_out_of_rotation", Error, Subject, "`portolan tasks` says why for each task";
+    ServiceOutOfRotation = "service_out_of_rotation", Error, Subject, "`portolan tasks` shows the reason for each task";
 }

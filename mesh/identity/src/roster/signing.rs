@@ -15,10 +15,10 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RosterError {
     /// The log is empty, or one of its statements does not follow from those before it.
-    #[error("the list of admissions is damaged")]
+    #[error("the admission list is corrupt")]
     Broken,
     /// The key may not sign. Contains the names of the signers.
-    #[error("this node is no signer; {}", remedy(.0))]
+    #[error("this node is not a signer; {}", remedy(.0))]
     NoSigner(Vec<String>),
     /// No admission has this name.
     #[error("there is no node '{0}'; `portolan identity` lists the nodes")]
@@ -40,14 +40,14 @@ pub enum RosterError {
     )]
     Own,
     /// A name is not valid.
-    #[error("a name is not valid; use letters, digits and hyphens")]
+    #[error("invalid name; use letters, digits and hyphens")]
     Name(#[from] Malformed),
     /// The roster takes no more admissions.
-    #[error("the cluster has {MAX_ADMISSIONS} admissions and removals; found a new cluster")]
+    #[error("the cluster has {MAX_ADMISSIONS} admissions and removals; create a new cluster")]
     Full,
     /// A new signer could sign nothing.
     #[error(
-        "this node is the last of {MAX_CHAIN} signers of which each has made the next, and cannot make another; run `portolan identity recover {0}` here and then on every other node, which begins a new chain"
+        "this node is the last in a chain of {MAX_CHAIN} signers, each promoted by the previous one, and cannot promote another; run `portolan identity recover {0}` here and then on every other node, which starts a new chain"
     )]
     LastSigner(String),
 }

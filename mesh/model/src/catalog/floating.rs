@@ -35,7 +35,7 @@ pub(super) fn merge(
     let (held, new): (Vec<_>, Vec<_>) = declared.partition(|(_, view)| !view.claims().is_empty());
     for (count, (ip, view)) in (held.len()..).zip(new) {
         let beyond_limit =
-            || format!("a cluster can have {MAX_ADDRESSES} addresses; remove another one");
+            || format!("a cluster can have at most {MAX_ADDRESSES} addresses; remove another one");
         view.obstacle = snapshot.conflict_with(*ip).or((count >= MAX_ADDRESSES).then(beyond_limit));
     }
     all

@@ -288,7 +288,7 @@ fn merge_services(
             let older = spellings.entry(name).or_insert_with(|| service.name.clone());
             if *older != service.name {
                 problems.push(Problem(format!(
-                    "DNS cannot tell its name from {older}, so on network {} both names lead to the tasks of both services; rename one",
+                    "DNS cannot tell its name from {older}, so on network {} both names resolve to the tasks of both services; rename one",
                     place.name
                 )));
             }

@@ -78,7 +78,7 @@ fn a_label_makes_no_task_of_the_swarms_services_and_removes_none() {
     exchange(&mut nodes, NOW);
     assert_eq!(state(&nodes[1], "t1"), None);
     let findings: Vec<_> = nodes[1].docker_findings().collect();
-    assert!(findings[0].text.contains("names service web of the Swarm"), "{findings:?}");
+    assert!(findings[0].text.contains("names Swarm service web"), "{findings:?}");
     hear_from(&mut nodes[1], Some("e2"), on_worker(&[]), NOW);
     exchange(&mut nodes, NOW);
     assert_eq!(published(&nodes[0], "web"), Some(8080));

@@ -102,7 +102,7 @@ fn contradicting_containers_are_reported() {
     exchange(&mut nodes, NOW);
     for text in nodes.each_ref().map(findings) {
         assert!(text.contains("web.7 on n1 and web.7 on n2 disagree on the ports"), "{text}");
-        assert!(text.contains("web.7 on n2 has the name of a task on n1"), "{text}");
+        assert!(text.contains("web.7 on n2 has the same name as a task on n1"), "{text}");
     }
 }
 

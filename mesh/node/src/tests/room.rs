@@ -34,7 +34,7 @@ fn more_records_than_a_member_holds_are_refused() {
     add_small_member(&mut node);
     let refusal = node.check_room(before).unwrap_err().to_string();
     assert!(
-        refusal.contains("node old can hold only 4094") && refusal.contains("upgrade"),
+        refusal.contains("node old can store only 4094") && refusal.contains("upgrade"),
         "{refusal}"
     );
     assert!(node.check_room(node.needed_records()).is_ok(), "a change that adds nothing");

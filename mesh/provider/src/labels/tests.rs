@@ -121,7 +121,7 @@ fn each_fault_has_its_remedy() {
         (
             "networks",
             "ingress",
-            "portolan.networks[0]: the network ingress is built in; remove it: every service with published ports is on it",
+            "portolan.networks[0]: the ingress network is built in; remove it: every service with published ports is on it",
         ),
         ("tasks", "x", "portolan.tasks: a container is already a task; remove it"),
         (
@@ -191,7 +191,7 @@ fn a_header_in_every_datagram_is_a_form_of_v2() {
 #[test]
 fn a_wrong_restriction_shuts_clients_out_and_says_so() {
     let nobody = "255.255.255.255/32";
-    let all = "so every client of the published ports is shut out";
+    let all = "so every client of the published ports is blocked";
     for (name, text, allowed, said) in [
         ("portolan.allow", "192.0.2.10/24", nobody, all),
         ("portolan.allow", "office.example.com", nobody, all),
@@ -202,15 +202,15 @@ fn a_wrong_restriction_shuts_clients_out_and_says_so() {
             "portolan.allow",
             "192.0.2.0/24,x",
             "192.0.2.0/24",
-            "the clients that it means are shut out",
+            "the clients it was meant to allow are blocked",
         ),
-        ("portolan.alow", "192.0.2.0/24", "192.0.2.0/24", "counts as portolan.allow"),
-        ("portolan.Allowed-IPs", "192.0.2.0/24", "192.0.2.0/24", "counts as portolan.allow"),
-        ("portolan.allow_from", "192.0.2.0/24", "192.0.2.0/24", "counts as portolan.allow"),
+        ("portolan.alow", "192.0.2.0/24", "192.0.2.0/24", "treated as portolan.allow"),
+        ("portolan.Allowed-IPs", "192.0.2.0/24", "192.0.2.0/24", "treated as portolan.allow"),
+        ("portolan.allow_from", "192.0.2.0/24", "192.0.2.0/24", "treated as portolan.allow"),
         ("portolan.client_connections", "ten", nobody, all),
         ("portolan.client_rate", "20", nobody, all),
-        ("portolan.client_conections", "10", "", "counts as portolan.client_connections"),
-        ("portolan.client_address", "true", "", "whose addresses would be hidden are shut out"),
+        ("portolan.client_conections", "10", "", "treated as portolan.client_connections"),
+        ("portolan.client_address", "true", "", "whose addresses would be hidden are blocked"),
     ] {
         let (service, labels) = read(&[(name, text)]);
         let listed: Vec<String> = service.allow.iter().map(ToString::to_string).collect();
@@ -248,7 +248,7 @@ fn an_allow_list_that_is_too_long_loses_its_end_and_stays_in_force() {
         read(&[("portolan.allow", &long.join(",")), ("portolan.publish", "80:80")]);
     assert!(labels.fits && service.allow.len() > 50, "{}", service.allow.len());
     let first_dropped = &long[service.allow.len()];
-    assert!(labels.wrong[0].message.contains(&format!("in {first_dropped}/32 and the later")));
+    assert!(labels.wrong[0].message.contains(&format!("in {first_dropped}/32 and all later")));
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn a_wrong_rule_is_named_and_opens_nothing() {
         ("portolan.from", &long, 52, "more than 512 characters"),
         ("portolan.from.api", "80", 0, "write a string"),
         ("portolan.form", "api", 1, "did you mean from?"),
-        ("portolan.FROM", "api", 1, "unknown label, so it counts as portolan.from"),
+        ("portolan.FROM", "api", 1, "unknown label, so it is treated as portolan.from"),
         ("portolan.allow-from", "api", 1, "unknown label"),
     ] {
         let labels = [(name, text), ("portolan.policy", "audti")];

@@ -51,7 +51,7 @@ fn errors_say_how_to_write_a_port() {
         ("0-65535:1-65535", "port 0 is out of range; write a number from 1 to 65535".into()),
         (
             "8000-8010:80",
-            "the published ports 8000-8010 and the target ports 80 differ in number; give both ranges the same length".into(),
+            "the published ports 8000-8010 and the target ports 80 are ranges of different lengths; give both ranges the same length".into(),
         ),
         ("80/sctp", "sctp is not supported; publish tcp or udp".into()),
         ("80/icmp", "'icmp' is not a protocol; write tcp or udp".into()),

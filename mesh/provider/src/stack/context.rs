@@ -77,7 +77,7 @@ impl Context {
         }
         if ingress {
             return Err(Fault::new(
-                "the network ingress is built in",
+                "the ingress network is built in",
                 "remove it: every service with published ports is on it",
             ));
         }

@@ -22,7 +22,7 @@ pub(super) fn read(option: &Field<'_>, service: &mut Service) {
         // An invalid value may mean "yes", so expose no other ports.
         "address_exclusive" => options.exclusive = at.flag().unwrap_or(true),
         _ => {
-            let limit = (AddressOptions::MAX_NODES, "the name of a node");
+            let limit = (AddressOptions::MAX_NODES, "a node name");
             let names = one_or_more(at, limit, str::parse::<ServiceId>);
             options.nodes = names.iter().map(|name| name.as_str().to_owned()).collect();
         }
@@ -38,7 +38,7 @@ pub(crate) fn finish(options: &At<'_>, service: &mut Service) {
     if fields.iter().all(|field| field.name != "address")
         && let Some(field) = fields.iter().find(|field| field.name.starts_with("address_"))
     {
-        field.error("there is no address to which it applies", "add `address`, or remove it");
+        field.error("there is no address for it to apply to", "add `address`, or remove it");
     }
 }
 

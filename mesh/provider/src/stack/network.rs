@@ -69,7 +69,7 @@ fn read(field: &Field<'_>, context: &mut Context) -> Option<StackNetwork> {
             "driver_opts" => encrypted |= read_driver_opts(at),
             "ipam" => subnet = read_ipam(at, context),
             "enable_ipv6" if at.flag() == Some(true) => {
-                at.error("networks with IPv6 are not supported yet", "remove it");
+                at.error("IPv6 networks are not supported yet", "remove it");
             }
             "enable_ipv4" if at.flag() == Some(false) => {
                 at.error("a network without IPv4 is not supported", "remove it");
@@ -95,7 +95,7 @@ fn read(field: &Field<'_>, context: &mut Context) -> Option<StackNetwork> {
     let only_subnet = subnet.is_some() && !(external || internal || encrypted);
     if name.as_str() == INGRESS_NETWORK && !only_subnet {
         field.error(
-            "the network ingress is built in, and only its subnet can be set",
+            "the ingress network is built in, and only its subnet can be set",
             "keep only `name` and `ipam` with a subnet, or remove it",
         );
         return None;
@@ -210,7 +210,7 @@ fn is_free(at: &At<'_>, subnet: Ipv4Network, context: &Context) -> bool {
     if let Some((other, name)) = context.subnets.iter().find(|(o, _)| o.overlaps(subnet)) {
         at.error(
             format!("{subnet} overlaps {other} of network {name}"),
-            "give each network a subnet of its own",
+            "give each network its own subnet",
         );
         return false;
     }

@@ -184,12 +184,12 @@ fn read_health(at: &At<'_>) -> Option<HealthCheck> {
         (true, false) => {
             for (number, option) in port.iter().chain(&status) {
                 option.value.error(
-                    format!("`{}: {number}` is only valid for a check with `http`", option.name),
+                    format!("`{}: {number}` is only valid for an `http` check", option.name),
                     "write the port as `tcp: PORT`, without `port` and `status`",
                 );
             }
             if host.is_some() {
-                at.error("`host` is only valid for a check with `http`", "remove it");
+                at.error("`host` is only valid for an `http` check", "remove it");
             }
             HealthProbe::Tcp { port: tcp? }
         }

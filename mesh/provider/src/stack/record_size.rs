@@ -24,7 +24,7 @@ pub(crate) fn too_long(service: &Service) -> Option<Fault> {
     let fault = |what: &str, error: &EncodeError| {
         Fault::new(
             format!(
-                "the record of {what} has {} bytes, more than the maximum of {MAX_RECORD_BYTES}",
+                "the record for {what} takes {} bytes, more than the maximum of {MAX_RECORD_BYTES}",
                 error.bytes
             ),
             "give the service fewer or shorter ports, networks, aliases or allowed clients; a port range counts as one port",

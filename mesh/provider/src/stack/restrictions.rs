@@ -18,7 +18,7 @@ const NONE: &str = "none";
 const MIN_ENTRIES: usize = 16;
 /// A number of entries that no record has room for.
 const MAX_ENTRIES: usize = 256;
-const ALL_SHUT_OUT: &str = "so every client of the published ports is shut out";
+const ALL_SHUT_OUT: &str = "so every client of the published ports is blocked";
 
 /// Reads the option with one of the [`KEYS`].
 pub(crate) fn read(key: &str, at: &At<'_>, service: &mut Service) {
@@ -62,14 +62,14 @@ pub(crate) fn shorten_allow(root: &At<'_>, service: &mut Service) {
     if let Some(first_dropped) = listed.get(service.allow.len()) {
         root.error(
             format!(
-                "only {} of the {} entries of `allow` fit into the service's record",
+                "only {} of the {} `allow` entries fit in the service's record",
                 service.allow.len(),
                 listed.len()
             ),
             "combine the entries into wider ranges",
         );
         root.add_effect(&format!(
-            "so the clients in {first_dropped} and the later entries are shut out"
+            "so the clients in {first_dropped} and all later entries are blocked"
         ));
     }
 }
@@ -96,8 +96,11 @@ fn read_allow(at: &At<'_>, service: &mut Service) {
         let remedy = format!("write `{NONE}` if you mean that, or remove `allow`");
         wrong.push((at, Some(Fault::new("the list is empty", remedy))));
     }
-    let effect =
-        if listed.is_empty() { ALL_SHUT_OUT } else { "so the clients that it means are shut out" };
+    let effect = if listed.is_empty() {
+        ALL_SHUT_OUT
+    } else {
+        "so the clients it was meant to allow are blocked"
+    };
     for (item, fault) in wrong {
         match fault {
             Some(fault) => item.fault(fault),
@@ -123,7 +126,7 @@ fn read_client_address(at: &At<'_>, service: &mut Service) {
     let is_required = at.choice(&[("preferred", false), ("required", true)]);
     service.requires_client_address = is_required.unwrap_or(true);
     if is_required.is_none() {
-        at.add_effect("so clients whose addresses would be hidden are shut out");
+        at.add_effect("so clients whose addresses would be hidden are blocked");
     }
 }
 
@@ -137,7 +140,7 @@ fn client_rate(at: &At<'_>) -> Option<ClientRate> {
     if rate.is_none() {
         at.error(
             format!("{} is not a rate", quoted(&text)),
-            "write a number from 1 to 1000000 and then /s, /m or /h, such as 20/s",
+            "write a number from 1 to 1000000 followed by /s, /m or /h, such as 20/s",
         );
     }
     rate

@@ -192,7 +192,7 @@ fn read_place(at: &At<'_>) -> Vec<String> {
             }
             "ipv4_address" | "ipv6_address" | "link_local_ips" | "mac_address" => {
                 option.fault(Fault::new(
-                    "the addresses of tasks cannot be set, because each node assigns them from its slices",
+                    "task addresses cannot be set, because each node assigns them from its slices",
                     "remove it, and reach the service by its name or an alias",
                 ));
             }
@@ -245,8 +245,8 @@ pub(crate) fn contradictions(service: &Service) -> Vec<(Fault, Mend)> {
     }
     if service.proxy_protocol.is_some() && service.plane == PlaneChoice::Ebpf {
         let fault = Fault::new(
-            "the plane ebpf forwards packets unchanged and cannot add the PROXY protocol",
-            "remove `plane`, or `proxy_protocol`: with ebpf a task sees the client's address anyway",
+            "the ebpf plane forwards packets unchanged and cannot add the PROXY protocol",
+            "remove `plane` or `proxy_protocol`: with ebpf, a task sees the client's address anyway",
         );
         found.push((fault, |service| service.plane = PlaneChoice::default()));
     }

@@ -121,7 +121,7 @@ fn what_is_not_in_the_file_is_not_passed_over() {
 fn text_from_a_web_page_gets_a_remedy() {
     for (text, remedy) in [
         ("```yaml\nservices: {web: }\n```", "which are Markdown"),
-        ("services:\n  web:\n    image:\u{a0}a\n    ports: [80]", "no-break spaces"),
+        ("services:\n  web:\n    image:\u{a0}a\n    ports: [80]", "non-breaking spaces"),
     ] {
         assert!(wrong(text)[0].contains(remedy), "{:?}", wrong(text));
     }

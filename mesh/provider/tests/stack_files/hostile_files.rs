@@ -43,7 +43,7 @@ fn deep_files_are_refused() {
     let deep = format!("services: {}{}", "{a: ".repeat(25), "}".repeat(25));
     assert_eq!(
         on_a_small_stack(deep).unwrap_err()[0].message,
-        "the file is nested deeper than 20 levels"
+        "the file is nested more than 20 levels deep"
     );
 }
 
@@ -78,7 +78,7 @@ fn files_with_too_much_are_refused_before_all_is_compared() {
         ),
         (
             format!("services: {{}}\n# {}", "x".repeat(5 << 20)),
-            "the file has 5242895 bytes, more than the maximum of 4194304",
+            "the file is 5242895 bytes, more than the maximum of 4194304",
         ),
     ] {
         let wrong = parse(&file, "stack.yml", None).unwrap_err();
@@ -103,7 +103,7 @@ fn only_the_first_undeclared_names_are_compared_and_shown() {
     assert_eq!((suggestions.count(), wrong.len()), (32, 201));
     assert_eq!(
         wrong[200].to_string(),
-        "stack.yml: 200 of 40000 problems are shown; correct these, and check the file again"
+        "stack.yml: 200 of 40000 problems are shown; fix these, then check the file again"
     );
 }
 

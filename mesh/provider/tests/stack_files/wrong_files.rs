@@ -86,14 +86,14 @@ fn keys_that_are_nearly_ours_are_not_passed_over() {
 #[test]
 fn names() {
     const ALLOWED: &str =
-        "is not allowed there; use letters, digits, and '-', '_', '.' after the first";
+        "is not allowed there; use letters, digits, and '-', '_', '.' after the first character";
     check(
         "services: {'we b': {ports: [x]}}\nnetworks: {'fr/ont': , ingress: {external: true}, a: , b: {name: shop_a}}",
         &[
             &format!("1:12: services.we b: 'shop_we b': ' ' {ALLOWED}"),
             "1:29: services.we b.ports[0]: 'x' is not a port number; write a number from 1 to 65535",
             &format!("2:12: networks.fr/ont: 'shop_fr/ont': '/' {ALLOWED}"),
-            "2:24: networks.ingress: the network ingress is built in, and only its subnet can be set; keep only `name` and `ipam` with a subnet, or remove it",
+            "2:24: networks.ingress: the ingress network is built in, and only its subnet can be set; keep only `name` and `ipam` with a subnet, or remove it",
             "2:56: networks.b: network shop_a is already declared under another key; give one of the two another `name`",
         ],
     );
@@ -109,10 +109,7 @@ fn names() {
     );
     let asked = parse("services: {web: }", "stack.yml", Some("a b")).unwrap_err();
     assert_eq!(asked.len(), 1);
-    assert_eq!(
-        asked[0].to_string(),
-        format!("stack.yml: the name of the stack: 'a b': ' ' {ALLOWED}")
-    );
+    assert_eq!(asked[0].to_string(), format!("stack.yml: the stack name: 'a b': ' ' {ALLOWED}"));
     let own = parse("name: a b\nservices: {web: }", "stack.yml", None).unwrap_err();
     assert_eq!(own[0].to_string(), format!("stack.yml:1:7: name: 'a b': ' ' {ALLOWED}"));
 }
@@ -123,12 +120,12 @@ fn ports() {
         "services: {web: {ports: [70000:80, 8000-8010:80, 80/x, 'a:8080:80', true, 1.5, '${PORT}:80']}}",
         &[
             "1:26: services.web.ports[0]: port 70000 is out of range; write a number from 1 to 65535",
-            "1:36: services.web.ports[1]: the published ports 8000-8010 and the target ports 80 differ in number; give both ranges the same length",
+            "1:36: services.web.ports[1]: the published ports 8000-8010 and the target ports 80 are ranges of different lengths; give both ranges the same length",
             "1:50: services.web.ports[2]: 'x' is not a protocol; write tcp or udp",
             "1:56: services.web.ports[3]: 'a' is not an IP address; write the IP address of a node, with brackets around IPv6",
             "1:69: services.web.ports[4]: found true or false; write a string",
             "1:75: services.web.ports[5]: '1.5' is not a port number; write a number from 1 to 65535",
-            "1:80: services.web.ports[6]: variables are not filled in: '${PORT}:80'; write the value, or use the output of `docker compose config`",
+            "1:80: services.web.ports[6]: variables are not substituted: '${PORT}:80'; write the value, or use the output of `docker compose config`",
         ],
     );
     check(
@@ -138,7 +135,7 @@ fn ports() {
             "1:62: services.web.ports[1].mode: 'both' is not a valid value; write ingress or host",
             "1:78: services.web.ports[1].protocol: sctp is not supported; publish tcp or udp",
             "1:94: services.web.ports[2].target: port 0 is out of range; write a number from 1 to 65535",
-            "1:98: services.web.ports[3]: the published ports 8000-8001 and the target ports 80 differ in number; give both ranges the same length",
+            "1:98: services.web.ports[3]: the published ports 8000-8001 and the target ports 80 are ranges of different lengths; give both ranges the same length",
             "1:156: services.web.ports[4].host_ip: 'x' is not an IP address; write the IP address of a node, with brackets around IPv6",
             "1:170: services.web.ports[4].published: '-1' is not a port number; write a number from 1 to 65535",
             "1:174: services.web.ports[4].prot: unknown key; use app_protocol, host_ip, mode, name, protocol, published or target",
@@ -180,13 +177,13 @@ fn networks_of_a_service() {
     check(
         "services: {web: {networks: [front]}}\nnetworks: {front: {name: ingress, ipam: {config: [{subnet: 10.96.0.0/16}]}}}",
         &[
-            "1:29: services.web.networks[0]: the network ingress is built in; remove it: every service with published ports is on it",
+            "1:29: services.web.networks[0]: the ingress network is built in; remove it: every service with published ports is on it",
         ],
     );
     check(
         "services: {web: {networks: [back, ingress, back, bcak, other]}}\nnetworks: {back: }",
         &[
-            "1:35: services.web.networks[1]: the network ingress is built in; remove it: every service with published ports is on it",
+            "1:35: services.web.networks[1]: the ingress network is built in; remove it: every service with published ports is on it",
             "1:44: services.web.networks[2]: the service is on network 'back' twice; remove one of the two",
             "1:50: services.web.networks[3]: network 'bcak' is not declared; did you mean back? Otherwise declare it under the top-level `networks`",
             "1:56: services.web.networks[4]: network 'other' is not declared; declare it under the top-level `networks`",
@@ -195,8 +192,8 @@ fn networks_of_a_service() {
     check(
         "services: {web: {networks: {back: {aliases: ['a b', ok.example, 5], ipv4_address: 10.1.0.5, alias: [x]}, no: }}}\nnetworks: {back: }",
         &[
-            "1:46: services.web.networks.back.aliases[0]: 'a b': ' ' is not allowed there; use letters, digits, and '-', '_', '.' after the first",
-            "1:69: services.web.networks.back.ipv4_address: the addresses of tasks cannot be set, because each node assigns them from its slices; remove it, and reach the service by its name or an alias",
+            "1:46: services.web.networks.back.aliases[0]: 'a b': ' ' is not allowed there; use letters, digits, and '-', '_', '.' after the first character",
+            "1:69: services.web.networks.back.ipv4_address: task addresses cannot be set, because each node assigns them from its slices; remove it, and reach the service by its name or an alias",
             "1:93: services.web.networks.back.alias: unknown key; did you mean aliases?",
             "1:106: services.web.networks.no: network 'no' is not declared; declare it under the top-level `networks`",
         ],
@@ -216,11 +213,11 @@ fn subnets() {
         ("10.1.2.3/20", "10.1.2.3/20 is a host address, not a network; write 10.1.0.0/20"),
         (
             "fd00::/64",
-            "fd00::/64 is IPv6, which networks do not support yet; give an IPv4 subnet, or leave it out to have one chosen",
+            "fd00::/64 is IPv6, which networks do not support yet; give an IPv4 subnet, or omit it to let Portolan choose one",
         ),
         (
             "10.1.0.0/27",
-            "10.1.0.0/27 is too small: it needs room for the slices of several nodes, and a quarter is reserved for virtual addresses; give a /26 or a larger one",
+            "10.1.0.0/27 is too small: it needs room for the slices of several nodes, and a quarter is reserved for virtual addresses; give a /26 or a larger subnet",
         ),
         (
             "127.0.0.0/16",
@@ -237,7 +234,7 @@ fn subnets() {
     check(
         "networks: {a: {ipam: {config: [{subnet: 10.1.0.0/16}]}}, b: {ipam: {config: [{subnet: 10.1.4.0/24}]}}, c: {ipam: {config: [{subnet: 10.2.0.0/24},{subnet: 10.3.0.0/24}]}}}",
         &[
-            "1:87: networks.b.ipam.config[0].subnet: 10.1.4.0/24 overlaps 10.1.0.0/16 of network shop_a; give each network a subnet of its own",
+            "1:87: networks.b.ipam.config[0].subnet: 10.1.4.0/24 overlaps 10.1.0.0/16 of network shop_a; give each network its own subnet",
             "1:155: networks.c.ipam.config[1].subnet: the network already has the subnet 10.2.0.0/24; keep one subnet, and make it larger if it is too small",
         ],
     );
@@ -250,7 +247,7 @@ fn networks() {
         &[
             "1:24: networks.a.driver: the driver 'macvlan' is not supported; write overlay, or remove it",
             "1:43: networks.a.internal: found a string; write true or false",
-            "1:63: networks.a.enable_ipv6: networks with IPv6 are not supported yet; remove it",
+            "1:63: networks.a.enable_ipv6: IPv6 networks are not supported yet; remove it",
             "1:82: networks.a.enable_ipv4: a network without IPv4 is not supported; remove it",
             "1:89: networks.a.drivr: unknown key; did you mean driver?",
             "1:114: networks.a.ipam.driver: only the default driver is supported, because each node assigns addresses from its own slices; write default, or remove it",
@@ -292,7 +289,7 @@ fn options_of_a_service() {
         "services: {web: {x-portolan: {proxy_protocol: v1, plane: ebpf}, ports: ['53:53/udp']}}",
         &[
             "1:30: services.web.x-portolan: proxy_protocol v1 does not support udp, which the service publishes; use v2-every-datagram or v2",
-            "1:30: services.web.x-portolan: the plane ebpf forwards packets unchanged and cannot add the PROXY protocol; remove `plane`, or `proxy_protocol`: with ebpf a task sees the client's address anyway",
+            "1:30: services.web.x-portolan: the ebpf plane forwards packets unchanged and cannot add the PROXY protocol; remove `plane` or `proxy_protocol`: with ebpf, a task sees the client's address anyway",
         ],
     );
 }
@@ -320,7 +317,7 @@ fn health_checks() {
         (
             "{tcp: 80, status: 200}",
             ".status",
-            "`status: 200` is only valid for a check with `http`; write the port as `tcp: PORT`, without `port` and `status`",
+            "`status: 200` is only valid for an `http` check; write the port as `tcp: PORT`, without `port` and `status`",
         ),
         (
             "{http: x, port: 80}",
@@ -410,7 +407,7 @@ fn services_too_large_for_a_record() {
     assert!(
         found[0]
             .to_string()
-            .starts_with("stack.yml:1:12: services.web: the record of the service has 1"),
+            .starts_with("stack.yml:1:12: services.web: the record for the service takes 1"),
         "{}",
         found[0]
     );
@@ -421,7 +418,7 @@ fn services_too_large_for_a_record() {
     let text = format!("services: {{w: {{networks: [{names}]}}}}\nnetworks: {{{names}}}");
     let found = parse(&text, "stack.yml", None).unwrap_err();
     assert!(
-        found[0].message.starts_with("the record of a task of the service has 1"),
+        found[0].message.starts_with("the record for a task of the service takes 1"),
         "{}",
         found[0]
     );
@@ -456,7 +453,7 @@ fn every_variable_has_the_same_remedy() {
         ]
     );
     for diagnostic in found {
-        assert!(diagnostic.message.starts_with("variables are not filled in: "));
+        assert!(diagnostic.message.starts_with("variables are not substituted: "));
         assert_eq!(diagnostic.remedy.as_deref(), Some(remedy));
     }
     // `$$` is an escaped `$`.
