@@ -9,7 +9,7 @@ base::define_metrics! {
     OVERLAY_ENCRYPTED = Gauge "portolan_overlay_encrypted" []
         "1 while this node sends overlay packets only through WireGuard.";
     TUNNEL_PEERS = Gauge "portolan_tunnel_peers" ["state"]
-        "The other nodes, by the state of the way to them through WireGuard.";
+        "Other nodes, by WireGuard connection state.";
 }
 
 impl Report<'_> {

@@ -6,13 +6,13 @@ use crate::report::Report;
 
 base::define_metrics! {
     ADDRESS_HOLDERS = Gauge "portolan_address_holders" ["address", "mode"]
-        "The nodes that own a floating address, as this node knows them.";
+        "Nodes that own the floating address, as this node sees it.";
     ADDRESS_HELD = Gauge "portolan_address_held" ["address"]
         "1 while this node owns the floating address.";
     ADDRESS_MOVED = Gauge "portolan_address_last_move_timestamp_seconds" ["address", "holder", "reason"]
-        "The time at which a floating address came to its holder, with the reason.";
+        "When the floating address moved to its current owner, and why.";
     ADDRESS_PROBLEMS = Gauge "portolan_address_problems" ["address"]
-        "The problems of a floating address, such as a command that fails.";
+        "Problems with the floating address, such as a failing command.";
 }
 
 impl Report<'_> {

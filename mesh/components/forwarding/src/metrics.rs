@@ -15,11 +15,11 @@ use crate::{
 
 base::define_metrics! {
     PLANE_SERVING = Gauge "portolan_plane_serving" ["plane"]
-        "1 if the plane serves, 0 if it cannot.";
+        "1 if the plane can serve traffic, otherwise 0.";
     PLANE_FRONTENDS = Gauge "portolan_plane_frontends" ["plane", "state"]
-        "Frontends of this node, by state: served, or failed and retried.";
+        "This node's frontends, by state: served, or failed and being retried.";
     HIDDEN_CLIENTS = Gauge "portolan_hidden_client_addresses" ["service", "port", "protocol"]
-        "1 for each published port whose tasks do not see the addresses of all clients. `portolan status` shows the reason.";
+        "1 for each published port that hides some or all client addresses from its tasks. `portolan status` shows why.";
     PLANE_OPERATIONS = Counter "portolan_plane_operations_total" ["plane", "outcome"]
         "Changes to frontends, by outcome.";
     PLANE_FLOWS = Counter "portolan_plane_flows_total" ["plane", "service", "port", "protocol", "task"]
@@ -29,35 +29,35 @@ base::define_metrics! {
     PLANE_BYTES = Counter "portolan_plane_traffic_bytes_total" ["plane", "service", "port", "protocol", "task", "direction"]
         "Bytes from clients to the task (in) and from the task to clients (out).";
     PLANE_CONNECT_FAILURES = Counter "portolan_plane_connect_failures_total" ["plane", "service", "port", "protocol", "task"]
-        "Connections to the task that failed or were not answered in time.";
+        "Connections to the task that failed or timed out.";
     PLANE_RETRIES = Counter "portolan_plane_retries_total" ["plane", "service", "port", "protocol"]
-        "Flows that went to another task because the first one did not answer.";
+        "Flows retried on another task because the first did not answer.";
     PLANE_REFUSED = Counter "portolan_plane_refused_total" ["plane", "service", "port", "protocol", "reason"]
         "Refused flows, by reason.";
     PLANE_HELD = Counter "portolan_plane_held_total" ["plane", "service", "port", "protocol"]
-        "Clients that had to wait for a task. Those that got none also count as refused, with the reason no_backend.";
+        "Clients that had to wait for a task. Those that never got one also count as refused, with reason no_backend.";
     PLANE_HELD_WAITING = Gauge "portolan_plane_held_clients" ["plane", "service", "port", "protocol"]
-        "Clients that wait for a task now.";
+        "Clients currently waiting for a task.";
     PLANE_IDLE_TIMEOUTS = Counter "portolan_plane_idle_timeouts_total" ["plane", "service", "port", "protocol"]
-        "Flows that ended because of the idle timeout.";
+        "Flows closed by the idle timeout.";
     PLANE_CONNECT = Histogram "portolan_plane_connect_seconds" ["plane"]
-        "Time that tasks took to accept TCP connections. The fast path measures it in ticks of the kernel's clock, which are 1 to 10 ms long.";
+        "How long tasks took to accept TCP connections. On the fast path, the resolution is one kernel tick (1 to 10 ms).";
     FAST_PATH_FLOW_TABLE = Gauge "portolan_fast_path_flow_table_entries" ["table"]
-        "Entries in the fast path's flow tables. The agent counts them for each scrape. For large tables, the count can be ten seconds old.";
+        "Entries in the fast path's flow tables, counted on each scrape. For large tables, the count can be ten seconds old.";
     FAST_PATH_FLOW_TABLE_SIZE = Gauge "portolan_fast_path_flow_table_max_entries" ["table"]
-        "The capacity of a flow table, in entries.";
+        "The flow table's capacity, in entries.";
     FAST_PATH_FLOOD_MODE = Gauge "portolan_fast_path_flood_mode" ["service", "port", "protocol"]
-        "1 for each port that has been in flood mode in the last 20 s.";
+        "1 for each port that was in flood mode in the last 20 s.";
     FAST_PATH_PACKETS = Counter "portolan_fast_path_packets_total" ["reason"]
         "Events in the fast path's programs since its maps were created, by reason.";
     FAST_PATH_LOST_PINS = Counter "portolan_fast_path_lost_pins_total" []
-        "Pins of the fast path that another program removed. The agent attached the eBPF programs again.";
+        "Fast path pins removed by another program. The agent reattached the eBPF programs.";
     FAST_PATH_DETACHED = Counter "portolan_fast_path_detached_programs_total" []
-        "eBPF programs of the fast path that another program detached without removing the pin. The agent attached them again.";
+        "Fast path eBPF programs that another program detached without removing the pin. The agent reattached them.";
     OVERLAY_ERRORS = Counter "portolan_overlay_programming_errors_total" []
-        "Changes to links, routes, neighbours and rules that the kernel refused. The agent retries them.";
+        "Link, route, neighbour and rule changes that the kernel rejected. The agent retries them.";
     OVERLAY_MTU = Gauge "portolan_overlay_mtu_bytes" []
-        "The MTU of the overlay's links.";
+        "The MTU of the overlay's interfaces.";
     OVERLAY_DROPPED = Counter "portolan_overlay_dropped_packets_total" ["reason"]
         "Packets dropped by the overlay's packet filter, by reason.";
 }

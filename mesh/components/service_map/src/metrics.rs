@@ -7,17 +7,17 @@ use portolan_api::MapRow;
 
 base::define_metrics! {
     CALL_CONNECTIONS = Counter "portolan_call_connections_total" ["from", "to", "port", "protocol"]
-        "Connections that containers of this node have opened, or accepted from outside.";
+        "Connections that this node's containers opened, or accepted from outside.";
     CALL_FAILURES = Counter "portolan_call_failures_total" ["from", "to", "port", "protocol"]
-        "Attempts from a caller to a destination that ended without a connection.";
+        "Failed connection attempts from a caller to a destination.";
     CALL_BYTES = Counter "portolan_call_bytes_total" ["from", "to", "port", "protocol", "direction"]
-        "Bytes that the caller has sent or received.";
+        "Bytes sent or received by the caller.";
     CALL_RETRANSMISSIONS = Counter "portolan_call_retransmissions_total" ["from", "to", "port", "protocol"]
-        "Segments that the containers of this node have sent again.";
+        "TCP segments retransmitted by this node's containers.";
     CALL_RTT = Gauge "portolan_call_rtt_seconds" ["from", "to", "port", "protocol"]
         "Mean round-trip time of the latest connections.";
     CALL_REFUSALS = Counter "portolan_call_refusals_total" ["from", "to", "port", "protocol", "policy"]
-        "Packets of calls that no rule allows, by policy: enforce or audit.";
+        "Packets in calls that no rule allows, by policy: enforce or audit.";
 }
 
 /// Adds the samples for this node's rows.
