@@ -27,7 +27,7 @@ pub(crate) enum AddressCommand {
     /// List the addresses, like `portolan addresses`
     #[command(alias = "list")]
     Ls(Listing),
-    /// Add a floating address, or replace its settings. One ready node owns it, and it moves when that node fails
+    /// Add a floating address, or replace its settings. One ready node holds it, and it moves if that node fails
     #[command(
         after_help = "Changes nothing if another machine has the address, or if no node can take it.\n\n\
                             Example: portolan address add 192.0.2.100"
@@ -36,17 +36,17 @@ pub(crate) enum AddressCommand {
         /// A free IPv4 or IPv6 address
         #[arg(value_parser = parse_floating)]
         address: IpAddr,
-        /// The way in which the network finds the address: on the nodes' subnet, by each node's `address_command`, or through
+        /// How traffic reaches the address: on the nodes' subnet, through each node's `address_command`, or through
         /// a routing daemon
         #[arg(long, default_value = "arp", value_parser = mode())]
         mode: AddressMode,
-        /// The nodes that may own it [default: all]
+        /// The nodes that may hold it [default: all]
         #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
         nodes: Vec<String>,
-        /// Let only the ports answer there that name the address, such as 192.0.2.100:443:443
+        /// Serve only ports that are published on this specific address, such as 192.0.2.100:443:443
         #[arg(long)]
         exclusive: bool,
-        /// The link that gets the address on each node [default: the one with its subnet, or with a route to it]
+        /// The interface to add the address to on each node [default: the one on its subnet, or with a route to it]
         #[arg(long, value_name = "NAME", value_parser = parse_link)]
         link: Option<String>,
         #[command(flatten)]
@@ -85,7 +85,9 @@ pub(super) async fn change(client: &Client, command: AddressCommand) -> Result<(
             show(listing.format, &row, |row| match row.services.first() {
                 None => format!("removed address {address}\n"),
                 Some(service) => {
-                    format!("address {address} stays, because service {service} declares it too\n")
+                    format!(
+                        "address {address} was kept because service {service} also declares it\n"
+                    )
                 }
             })
         }

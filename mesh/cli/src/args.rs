@@ -29,7 +29,7 @@ use crate::{
 #[command(
     name = "portolan",
     version,
-    after_help = "Exit codes: 0 done, 1 failed or refused, 2 wrong input, 3 no agent at the socket.\n\
+    after_help = "Exit codes: 0 success, 1 failed or refused, 2 invalid input, 3 no agent found.\n\
                   Start with `portolan demo`, `portolan swarm install`, or `portolan agent --new-cluster`."
 )]
 pub(crate) struct Cli {
@@ -46,13 +46,13 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run the agent of this node until SIGTERM
+    /// Run this node's agent until SIGTERM
     #[command(
-        after_help = "Each option is also a key of the configuration file and a PORTOLAN_* variable. Flags \
+        after_help = "Each option is also a configuration file key and a PORTOLAN_* variable. Flags \
                       override variables, and variables override the file.\n\n\
                       SIGTERM and SIGINT: drain, leave the cluster and remove the fast path. \
-                      SIGHUP: check the program file and the configuration, then restart in place; no \
-                      connection ends. SIGQUIT: stop, but keep the fast path working for the next agent.\n\n\
+                      SIGHUP: check the binary and the configuration, then restart in place without \
+                      dropping connections. SIGQUIT: stop, but keep the fast path working for the next agent.\n\n\
                       Example: portolan agent --new-cluster, and on each other node: portolan agent --join-token TOKEN"
     )]
     Agent(AgentArgs),
@@ -65,67 +65,67 @@ pub(crate) enum Command {
     /// Run a test server that replies with the client's address
     #[command(after_help = "Example: portolan whoami --http 8080 --udp 8080 --name web.1")]
     Whoami(WhoamiArgs),
-    /// Show the state of this node
+    /// Show this node's status
     #[command(after_help = "Example: portolan status --format json | jq .problems")]
     Status(Listing),
-    /// Show the problems of all nodes
+    /// Show problems on all nodes
     #[command(
-        after_help = "Exits with 1 if a problem is an error. Names the members that do not answer. docs/problems.md explains the codes.\n\n\
+        after_help = "Exits with 1 if there are any errors. Also lists unreachable members. docs/problems.md explains the codes.\n\n\
                       Example: portolan problems --format json | jq -r '.problems[].code'"
     )]
     Problems(Listing),
-    /// List the nodes of the cluster
+    /// List the nodes in the cluster
     #[command(after_help = "Example: portolan nodes")]
     Nodes(Listing),
     /// List the networks
     #[command(after_help = "Example: portolan networks")]
     Networks(Listing),
-    /// List the networks, or change the subnet of a network
+    /// List networks, or change a network's subnet
     #[command(subcommand)]
     Network(NetworkCommand),
-    /// List the floating addresses and the nodes that own them
+    /// List floating addresses and the nodes that hold them
     #[command(after_help = "Example: portolan addresses")]
     Addresses(Listing),
-    /// Add or remove a floating address of the cluster
+    /// Add or remove a floating address
     #[command(subcommand)]
     Address(AddressCommand),
     /// List the services
     #[command(after_help = "Example: portolan services")]
     Services(Listing),
-    /// List the services as in Docker, with `service ls`
+    /// List services with Docker's syntax, `service ls`
     #[command(subcommand)]
     Service(ServiceCommand),
     /// List the tasks
     #[command(after_help = "Example: portolan tasks --format json | jq -r '.[].name'")]
     Tasks(Listing),
-    /// Show what has happened in the cluster in the last week
+    /// Show cluster events from the past week
     #[command(
-        after_help = "Times without a zone are local. docs/operate.md explains the events.\n\nExamples:\n  portolan events\n  portolan events shop_web --since 03:00 --until 03:30\n  portolan events n2 --follow"
+        after_help = "Times without a time zone are local. docs/operate.md explains the events.\n\nExamples:\n  portolan events\n  portolan events shop_web --since 03:00 --until 03:30\n  portolan events n2 --follow"
     )]
     Events(EventsArgs),
-    /// Show the traffic and the busiest clients of published ports
+    /// Show traffic and the busiest clients on published ports
     #[command(
-        after_help = "Refreshes in a terminal until you press q, and otherwise prints once. docs/clients.md explains the columns.\n\nExamples:\n  portolan top\n  portolan top --by range --sort bytes\n  portolan top 443/tcp --format json"
+        after_help = "In a terminal, refreshes until you press q. Otherwise, prints once. docs/clients.md explains the columns.\n\nExamples:\n  portolan top\n  portolan top --by range --sort bytes\n  portolan top 443/tcp --format json"
     )]
     Top(TopArgs),
-    /// Ban clients from all published ports, and end their connections
+    /// Ban clients from all published ports and close their connections
     #[command(
-        after_help = "The nodes' own ports, such as SSH, stay open. Nodes that have not confirmed the ban are named.\n\n\
-                      Examples: portolan ban 198.51.100.7 --for 1h --reason 'guesses passwords'\n          \
+        after_help = "The nodes' own ports, such as SSH, stay open. Lists any nodes that did not confirm the ban.\n\n\
+                      Examples: portolan ban 198.51.100.7 --for 1h --reason 'password guessing'\n          \
                       portolan ban --list drop -f drop.txt\n          \
                       portolan ban --exempt 192.0.2.0/24 --reason office"
     )]
     Ban(BanArgs),
-    /// Lift bans, remove a block list or end exemptions, on all nodes
+    /// Remove bans, a block list or exemptions on all nodes
     #[command(after_help = "Example: portolan unban 198.51.100.7")]
     Unban(UnbanArgs),
-    /// List the bans, the block lists and the exemptions
+    /// List bans, block lists and exemptions
     #[command(after_help = "Example: portolan bans")]
     Bans(BansArgs),
     /// List the newest flows through this node
     #[command(after_help = "Example: portolan flows --limit 20")]
     Flows(FlowsArgs),
-    /// Show who calls whom in the cluster, and what rules refuse
+    /// Show which services call each other, and which calls are refused
     #[command(
         after_help = "docs/rules.md explains the columns.\n\nExamples:\n  portolan map\n  portolan map --labels"
     )]
@@ -142,34 +142,34 @@ pub(crate) enum Command {
         after_help = "Exits with 1 if they differ.\n\nExamples:\n  portolan verify\n  portolan verify --ports"
     )]
     Verify(VerifyArgs),
-    /// Test gossip, the overlay and the MTU between the nodes
+    /// Test gossip, the overlay and the MTU between nodes
     #[command(
-        after_help = "Names the port, the firewall rule or the MTU that causes a problem. Exits with 1 if packets get lost.\n\n\
+        after_help = "Identifies the port, firewall rule or MTU at fault. Exits with 1 if packets are lost.\n\n\
                       Example: portolan netcheck"
     )]
     Netcheck(Listing),
     /// Write a tar file for a bug report
     #[command(
-        after_help = "The file has the state, the versions, the configuration and the log, without secrets.\n\nExample: portolan support /tmp/portolan.tar"
+        after_help = "The file contains state, versions, configuration and logs, with secrets removed.\n\nExample: portolan support /tmp/portolan.tar"
     )]
     Support(SupportArgs),
-    /// Trace the packets of a client's next flow through the fast path
+    /// Trace a client's next connection through the fast path
     #[command(
         after_help = "Shows only the packets on this node. Run it on the task's node too, to see the packets there. \
                       Times are UTC.\n\n\
                       Example: portolan trace 10.0.0.5 :8080"
     )]
     Trace(TraceArgs),
-    /// List tasks, or add, drain and remove the tasks of this node
+    /// List tasks, or add, drain and remove tasks on this node
     #[command(subcommand)]
     Task(TaskCommand),
-    /// Attach a network namespace to a network, without being a task
+    /// Attach a network namespace to a network without making it a task
     #[command(after_help = "Example: portolan attach shop_default --netns /run/netns/debug")]
     Attach(AttachArgs),
     /// Remove an attachment from its network
     #[command(after_help = "Example: portolan detach ID")]
     Detach(TaskIdArgs),
-    /// Create or update the services of a stack file
+    /// Create or update the services in a stack file
     #[command(after_help = "Example: portolan apply -f stack.yml --name shop")]
     Apply(ApplyArgs),
     /// Remove a stack or a service
@@ -178,22 +178,22 @@ pub(crate) enum Command {
     /// List, cordon, drain, activate, remove, promote or demote nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Show the encryption of the overlay, or switch it on all nodes
+    /// Show overlay encryption, or turn it on or off on all nodes
     #[command(after_help = "Example: portolan encryption on")]
     Encryption(EncryptionArgs),
     /// Leave the cluster and stop the agent
     #[command(after_help = "Example: portolan leave --clean")]
     Leave(LeaveArgs),
-    /// List and rotate the gossip keys of this node
+    /// List and rotate this node's gossip keys
     #[command(
         after_help = "To rotate: install the new key on every node, then use it on every node, then remove \
                       the old one.\n\nExample: portolan keys install new.key"
     )]
     Keys(KeysArgs),
-    /// List the nodes' keys, or replace a shared key by a key per node
+    /// List the nodes' keys, or switch from a shared key to per-node keys
     #[command(after_help = "Example: portolan identity")]
     Identity(IdentityArgs),
-    /// Print the commands that join another node to the cluster
+    /// Print the commands to join another node to the cluster
     #[command(
         after_help = "The commands contain a token or the key, so keep them secret.\n\nExample: portolan join-token"
     )]
@@ -204,7 +204,7 @@ pub(crate) enum Command {
     /// Check the configuration and stack files without starting anything
     #[command(after_help = "Example: portolan check --config /etc/portolan.toml stack.yml")]
     Check(CheckArgs),
-    /// Write a completion script for a shell
+    /// Generate a shell completion script
     #[command(after_help = "Example: portolan completion bash > /etc/bash_completion.d/portolan")]
     Completion(CompletionArgs),
     /// Write the manual pages to a directory
@@ -229,18 +229,18 @@ pub struct AgentArgs {
 pub(crate) struct FlowsArgs {
     #[command(flatten)]
     pub(crate) listing: Listing,
-    /// The highest number of flows to list for the fast path, and for the relay
+    /// Maximum number of flows to list, counted separately for the fast path and the relay
     #[arg(long, default_value_t = 100, value_name = "N")]
     pub(crate) limit: usize,
-    /// List only flows of this service, by name or id
+    /// List only this service's flows, by name or id
     #[arg(long, value_name = "SERVICE")]
     pub(crate) service: Option<portolan_model::ServiceId>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// Instead, try each published TCP port as a client would: on every node and floating address, down to each task.
-    /// No application sees a connection. Exit 1 if a step fails
+    /// Test each published TCP port instead, as a client would: on every node and floating address, through to each task.
+    /// Applications see no connection. Exits with 1 if a step fails
     #[arg(long)]
     pub(crate) ports: bool,
     #[command(flatten)]
@@ -249,7 +249,7 @@ pub(crate) struct VerifyArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct MapArgs {
-    /// Print the rules that allow the calls that were seen
+    /// Print rules that allow the observed calls
     #[arg(long)]
     pub(crate) labels: bool,
     #[command(flatten)]
@@ -258,9 +258,9 @@ pub(crate) struct MapArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ExplainArgs {
-    /// A published port, the name of a service, or the address or range of clients
+    /// A published port, a service name, or a client address or range
     pub(crate) what: String,
-    /// Judge a call of WHAT to this destination by the rules; exit 1 if they refuse it
+    /// Check whether the rules allow WHAT to call this destination. Exits with 1 if not
     #[arg(value_name = "DESTINATION:PORT")]
     pub(crate) to: Option<String>,
     #[command(flatten)]
@@ -278,9 +278,9 @@ pub(crate) enum NetworkCommand {
     /// List the networks, like `portolan networks`
     #[command(alias = "list")]
     Ls(Listing),
-    /// Change the subnet of a network. Its tasks get new addresses on all nodes
+    /// Change a network's subnet. Its tasks get new addresses on all nodes
     #[command(
-        after_help = "Connections to the network's old addresses end. Published ports go on answering.\n\n\
+        after_help = "Connections to the network's old addresses are dropped. Published ports keep working.\n\n\
                       Example: portolan network move ingress 10.96.0.0/16"
     )]
     Move(NetworkMoveArgs),
@@ -290,7 +290,7 @@ pub(crate) enum NetworkCommand {
 pub(crate) struct NetworkMoveArgs {
     /// The network
     pub(crate) network: portolan_model::NetworkName,
-    /// The new subnet [default: one to which no node has a route]
+    /// The new subnet [default: one that no node has a route to]
     #[arg(value_parser = portolan_provider::parse_subnet, value_name = "IP/BITS")]
     pub(crate) subnet: Option<ipnetwork::Ipv4Network>,
     #[command(flatten)]
@@ -315,7 +315,7 @@ pub(crate) enum TaskCommand {
     /// Remove a task immediately
     #[command(after_help = "Example: portolan task rm ID")]
     Rm(TaskIdArgs),
-    /// Stop new connections to a task, and end its open ones after the service's drain time
+    /// Stop new connections to a task, and close its open ones after the service's drain time
     #[command(
         after_help = "The drain time is 10 s by default. The task is then removed. Its container keeps running, but gets no clients.\n\nExample: portolan task drain ID"
     )]
@@ -353,7 +353,7 @@ pub(crate) struct TaskAddArgs {
     /// The task's number within the service [default: the first free one]
     #[arg(long, value_name = "N")]
     pub(crate) slot: Option<u32>,
-    /// The task's share of new flows, relative to the other tasks [default: 1]
+    /// The task's share of new connections, relative to the other tasks [default: 1]
     #[arg(long, value_name = "N")]
     pub(crate) weight: Option<u16>,
     #[command(flatten)]
@@ -386,10 +386,10 @@ pub(crate) struct ApplyArgs {
     /// The stack file, or `-` for standard input
     #[arg(short = 'f', long = "file", value_name = "FILE")]
     pub(crate) file: PathBuf,
-    /// The stack's name. It overrides the name in the file
+    /// The stack's name. Overrides the name in the file
     #[arg(long, value_name = "STACK")]
     pub(crate) name: Option<String>,
-    /// Also remove services and networks of the stack that the file no longer contains
+    /// Also remove the stack's services and networks that are no longer in the file
     #[arg(long)]
     pub(crate) prune: bool,
     #[command(flatten)]
@@ -409,18 +409,18 @@ pub(crate) enum NodeCommand {
     /// List the nodes, like `portolan nodes`
     #[command(alias = "list")]
     Ls(Listing),
-    /// Stop new connections to this node's tasks, and end their open ones after each service's drain time
+    /// Stop new connections to this node's tasks, and close their open ones after each service's drain time
     #[command(after_help = "Example: portolan node drain")]
     Drain(Listing),
-    /// Allow new connections to the tasks of this node again
+    /// Allow new connections to this node's tasks again
     #[command(after_help = "Example: portolan node activate")]
     Activate(Listing),
     /// Take a node out of an external load balancer's rotation, while its ports and tasks keep serving
     #[command(
-        after_help = "/readyz answers 503 there, and floating addresses move away. This outlasts a reboot.\n\nExample: portolan node cordon n2"
+        after_help = "The node's /readyz returns 503, and its floating addresses move to other nodes. This persists across reboots.\n\nExample: portolan node cordon n2"
     )]
     Cordon(CordonArgs),
-    /// Let a cordoned node say again that it is ready
+    /// Let a cordoned node report ready again
     #[command(after_help = "Example: portolan node uncordon n2")]
     Uncordon(UncordonArgs),
     #[command(flatten)]
@@ -429,7 +429,7 @@ pub(crate) enum NodeCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
-    /// Also remove everything from the kernel and the state directory, even if no agent runs
+    /// Also remove everything from the kernel and the state directory, even if no agent is running
     #[arg(long)]
     pub(crate) clean: bool,
     #[arg(
@@ -456,16 +456,16 @@ pub(crate) struct KeysArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
-    /// List the ids of the keys. The agent sends with the first one
+    /// List the key ids. The agent sends with the first key
     List(Listing),
-    /// Add a key. The agent accepts packets with it, but does not send with it yet
+    /// Add a key. The agent accepts packets that use it, but does not send with it yet
     Install {
-        /// The file with the key, or `-` for standard input
+        /// The key file, or `-` for standard input
         key: String,
         #[command(flatten)]
         listing: Listing,
     },
-    /// Send with an installed key
+    /// Start sending with an installed key
     Use {
         /// The key's id
         id: portolan_gossip::KeyId,
@@ -532,7 +532,7 @@ pub(crate) struct TraceArgs {
     /// Stop after this time, such as 500ms, 30s or 5m
     #[arg(long = "for", value_name = "TIME", default_value = "30s", value_parser = duration)]
     pub(crate) within: Duration,
-    /// Show all flows of the client, instead of only the next one until it ends
+    /// Show all of the client's flows, not just the next one
     #[arg(long)]
     pub(crate) all: bool,
     #[command(flatten)]

@@ -27,25 +27,25 @@ pub(crate) struct BanArgs {
     /// An IPv4 or IPv6 address, or a range such as 198.51.100.0/24
     #[arg(required_unless_present = "list", value_name = "ADDRESS|RANGE", value_parser = range)]
     ranges: Vec<IpNetwork>,
-    /// The duration, such as 90s, 1h30m, 7d or 2w, or `forever`
+    /// How long the ban lasts, such as 90s, 1h30m, 7d or 2w, or `forever`
     #[arg(long = "for", value_name = "TIME", default_value = "1d", value_parser = seconds)]
     time: Seconds,
-    /// A note that `portolan bans` shows
+    /// A note to show in `portolan bans`
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Keep this ban apart from other bans of the address, under the name of a fail2ban jail on this node
+    /// Record the ban under this fail2ban jail on this node, separately from other bans on the address
     #[arg(long, value_name = "NAME")]
     jail: Option<String>,
-    /// Add or replace the block list of this name. It lasts until `unban --list`
+    /// Add or replace the block list with this name. It lasts until `unban --list`
     #[arg(long, value_name = "NAME", requires = "file", conflicts_with_all = ["ranges", "time", "jail"])]
     list: Option<String>,
-    /// The block list's file, with one address or range on each line, or - for standard input
+    /// The block list file, with one address or range per line, or - for standard input
     #[arg(short, long, value_name = "FILE", requires = "list", conflicts_with = "ranges")]
     file: Option<PathBuf>,
     /// Exempt the clients from all bans and block lists, until `unban --exempt`
     #[arg(long, conflicts_with_all = ["list", "time", "jail"])]
     exempt: bool,
-    /// Accept a very wide range, and an address in a network of the Swarm. Apply a block list to the nodes' networks too
+    /// Allow a very wide range or an address in a Swarm network, and apply a block list to the nodes' own networks too
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -57,13 +57,13 @@ pub(crate) struct UnbanArgs {
     /// An address or range from `portolan bans`
     #[arg(required_unless_present = "list", value_name = "ADDRESS|RANGE", value_parser = range)]
     ranges: Vec<IpNetwork>,
-    /// Lift only the ban of this jail on this node, and succeed if it has ended already
+    /// Lift only this jail's ban on this node. Succeeds even if the ban has already expired
     #[arg(long, value_name = "NAME")]
     jail: Option<String>,
-    /// Remove the block list of this name
+    /// Remove the block list with this name
     #[arg(long, value_name = "NAME", conflicts_with_all = ["ranges", "jail"])]
     list: Option<String>,
-    /// End the exemptions of these addresses and ranges
+    /// Remove the exemptions for these addresses and ranges
     #[arg(long, conflicts_with_all = ["list", "jail"])]
     exempt: bool,
     #[command(flatten)]
@@ -72,7 +72,7 @@ pub(crate) struct UnbanArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct BansArgs {
-    /// Show only the block lists. Without this and --exempt, JSON has only the single bans
+    /// Show only the block lists. Without this or --exempt, JSON output contains only individual bans
     #[arg(long)]
     lists: bool,
     /// Show only the exemptions
@@ -119,7 +119,7 @@ async fn replace_list(
     let list = changed.list.as_ref();
     if let Some(skipped) = list.map(skipped).filter(|it| !it.is_empty()) {
         changed.warnings.push(format!(
-            "the list skips {skipped}, where the nodes have their networks; add --force to ban the other hosts there"
+            "the list skips {skipped}, which the nodes' own networks use; add --force to ban the other hosts there"
         ));
     }
     let entries = list.map_or(0, |it| it.entries);
@@ -133,8 +133,7 @@ pub(crate) async fn unban(client: &Client, args: UnbanArgs) -> Result<(), Failur
     if let Some(name) = list {
         let changed: BansChanged =
             client.post("/v1/bans/lists/lift", &RemoveBlockList { name }).await?;
-        let missing =
-            || Failure::failed("there is no such block list; `portolan bans` shows their names");
+        let missing = || Failure::failed("there is no such block list; `portolan bans` lists them");
         let list = changed.list.as_ref().ok_or_else(missing)?;
         return report(listing, &changed, &format!("removed the block list {}", list.name));
     }
@@ -143,13 +142,13 @@ pub(crate) async fn unban(client: &Client, args: UnbanArgs) -> Result<(), Failur
             client.post("/v1/bans/exempt/lift", &EndExemptions { ranges }).await?;
         if changed.bans.is_empty() {
             return Err(Failure::failed(
-                "there is no such exemption; write the address or range as `portolan bans --exempt` lists it",
+                "there is no such exemption; enter the address or range as `portolan bans --exempt` lists it",
             ));
         }
         return report(
             listing,
             &changed,
-            &format!("ended the exemption of {}", named(&changed.bans)),
+            &format!("removed the exemption for {}", named(&changed.bans)),
         );
     }
     let request = LiftBans { ranges, jail };
@@ -165,7 +164,7 @@ pub(crate) async fn unban(client: &Client, args: UnbanArgs) -> Result<(), Failur
         return show(listing.format, &changed, |_| "the jail has no such ban\n".to_owned());
     }
     Err(Failure::failed(
-        "there is no such ban; write the address or range as `portolan bans` lists it",
+        "there is no such ban; enter the address or range as `portolan bans` lists it",
     ))
 }
 
@@ -265,14 +264,14 @@ fn range(text: &str) -> Result<IpNetwork, String> {
     if let Ok(ip) = text.parse::<std::net::IpAddr>() {
         return Ok(ip.to_canonical().into());
     }
-    let range: IpNetwork = text
-        .parse()
-        .map_err(|_| "write an address such as 198.51.100.7, or a range such as 198.51.100.0/24")?;
+    let range: IpNetwork = text.parse().map_err(
+        |_| "expected an address such as 198.51.100.7, or a range such as 198.51.100.0/24",
+    )?;
     if range.ip() == range.network() {
         Ok(range)
     } else {
         Err(format!(
-            "a range starts with its first address; write {}/{}",
+            "a range must start at its first address; use {}/{}",
             range.network(),
             range.prefix()
         ))
@@ -298,7 +297,7 @@ fn seconds(text: &str) -> Result<Seconds, &'static str> {
     total
         .filter(|total| *total > 0)
         .map(|total| u32::try_from(total).ok())
-        .ok_or("write whole numbers with the units s, m, h, d or w, such as 1h30m, or `forever`")
+        .ok_or("expected whole numbers with the units s, m, h, d or w, such as 1h30m, or `forever`")
 }
 
 #[cfg(test)]

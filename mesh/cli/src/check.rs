@@ -67,7 +67,7 @@ fn report(file: &Path, is_strict: bool) -> Result<String, Failure> {
         stack.tasks.len()
     );
     if !stack.ignored.is_empty() {
-        let _ = write!(line, "; ignored by `portolan apply`: {}", stack.ignored.join(", "));
+        let _ = write!(line, "; keys that Portolan does not need: {}", stack.ignored.join(", "));
     }
     for warning in stack.warnings.iter().chain(&slow_update_warnings(&text, &stack)) {
         let _ = write!(line, "\n{source}: warning: {warning}");
@@ -98,7 +98,7 @@ pub(crate) fn read_stack(file: &Path) -> Result<(String, String), Failure> {
         let mut text = String::new();
         let read = io::stdin().read_to_string(&mut text);
         return read.map(|_| (text, "stdin".to_owned())).map_err(|error| {
-            let remedy = portolan_config::remedy(&error, "give the file's path");
+            let remedy = portolan_config::remedy(&error, "specify the file's path");
             Failure::input(format!("stdin: {error}; {remedy}"))
         });
     }
@@ -106,7 +106,7 @@ pub(crate) fn read_stack(file: &Path) -> Result<(String, String), Failure> {
     std::fs::read_to_string(file)
         .map_err(|error| {
             let reason = portolan_config::reason(&error);
-            let remedy = portolan_config::remedy(&error, "give the path of a stack file");
+            let remedy = portolan_config::remedy(&error, "specify the path to a stack file");
             Failure::input(format!("{source}: cannot be read: {reason}; {remedy}"))
         })
         .map(|text| (text, source))

@@ -13,7 +13,7 @@ const UNCORDON_TIMEOUT: Duration = Duration::from_secs(90);
 pub(crate) struct CordonArgs {
     #[command(flatten)]
     target: UncordonArgs,
-    /// Cordon the node even if no other one is ready, or a floating address would lose a port
+    /// Cordon the node even if no other node is ready, or a floating address would lose a port
     #[arg(long)]
     force: bool,
 }

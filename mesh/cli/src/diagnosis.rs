@@ -30,7 +30,7 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
                 &name,
                 &Explanation { client: Some(client.clone()), ..Explanation::default() },
             ),
-            None => format!("{name} has further parts; name a smaller range\n"),
+            None => format!("{name} has more subranges; specify a smaller range\n"),
         };
         text += &told;
     }
@@ -38,7 +38,7 @@ pub(crate) fn explanation(what: &str, explanation: &Explanation) -> String {
         let not_enforced = client.not_enforced.iter().take(SHOWN);
         if !client.bans.is_empty() {
             let scope = match client.not_enforced.len() {
-                0 => "banned from all published ports on every node that has a running agent",
+                0 => "banned from all published ports on every node with a running agent",
                 _ => "banned, but may still get in on this node",
             };
             let _ = writeln!(text, "client {what} is {scope}");
@@ -95,7 +95,7 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     sides(text, explained);
     entrances::restrictions(text, &explained.nodes);
     let way = if explained.encrypted { "through WireGuard" } else { "in clear text" };
-    let _ = writeln!(text, "\nPortolan carries its packets between nodes {way}");
+    let _ = writeln!(text, "\nPortolan carries its traffic between nodes {way}");
     for rules in &explained.rules {
         let [from, to] = [&rules.from, &rules.to].map(|list| match list.as_deref() {
             None => "anybody".to_owned(),
@@ -187,7 +187,7 @@ pub(crate) fn agree(checks: &[Check]) -> Result<(), Failure> {
 
 pub(crate) fn peers(rows: &[PeerRow]) -> String {
     if rows.is_empty() {
-        return "There is no other node\n".to_owned();
+        return "There are no other nodes\n".to_owned();
     }
     let mut table = Table::new([
         "NODE",
@@ -231,7 +231,7 @@ pub(crate) fn reached(rows: &[PeerRow]) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::failed(format!(
-        "packets get lost between this node and {troubled} of {} other nodes",
+        "packets are being lost between this node and {troubled} of {} other nodes",
         rows.len()
     )))
 }

@@ -24,22 +24,22 @@ pub(crate) struct EncryptionArgs {
 
 #[derive(Debug, Subcommand)]
 enum EncryptionCommand {
-    /// Encrypt the overlay of all nodes with WireGuard. If a node cannot, nothing changes
+    /// Encrypt the overlay with WireGuard on all nodes. If any node cannot, nothing changes
     #[command(after_help = "Example: portolan encryption on --docker")]
     On {
-        /// Also encrypt Docker's own overlay networks. Traffic between services then has the speed of WireGuard
+        /// Also encrypt Docker's own overlay networks. Traffic between services is then limited to WireGuard's speed
         #[arg(long)]
         docker: bool,
         #[command(flatten)]
         listing: Listing,
     },
-    /// Go back to clear text on all nodes. If their packets would not arrive, nothing changes
+    /// Turn encryption off on all nodes. If unencrypted packets cannot get through, nothing changes
     #[command(after_help = "Example: portolan encryption off")]
     Off {
         /// Turn it off only for Docker's own overlay networks
         #[arg(long)]
         docker: bool,
-        /// Switch although nodes are away or would not reach each other
+        /// Switch even if nodes are unreachable or would lose contact with each other
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -66,7 +66,7 @@ pub(crate) async fn run(client: &Client, args: EncryptionArgs) -> Result<(), Fai
 
 fn screen(report: &EncryptionReport) -> String {
     let docker = if report.docker { ", with Docker's networks" } else { "" };
-    let mut text = format!("Encryption of the overlay: {}{docker}\n", report.state);
+    let mut text = format!("Overlay encryption: {}{docker}\n", report.state);
     let mut table = Table::new(["NODE", "STATE", "ENDPOINT", "HANDSHAKE"]);
     for row in &report.nodes {
         table.row([

@@ -38,7 +38,7 @@ pub(crate) fn restrictions(text: &mut String, nodes: &[NodeService]) {
     if !silent.is_empty() {
         let _ = writeln!(
             text,
-            "{} did not answer, and may serve these ports with earlier restrictions",
+            "{} did not answer, and may be serving these ports with outdated restrictions",
             names(silent)
         );
     }

@@ -25,19 +25,19 @@ const PER_NODE_CODES: [&str; 4] =
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArgs {
-    /// The name of a service, a stack or a node, or a published port such as 443/tcp [default: all]
+    /// A service, stack or node name, or a published port such as 443/tcp [default: all]
     #[arg(value_name = "SERVICE|PORT|NODE")]
     pub(crate) what: Option<String>,
-    /// Begin at this time: 90m, 03:00, 2026-01-31T03:00, or Unix seconds [default: 24h before the end]
+    /// Show events since this time: 90m, 03:00, 2026-01-31T03:00, or Unix seconds [default: 24h before the end]
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Moment>,
-    /// End at this time [default: now]
+    /// Show events until this time [default: now]
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "follow")]
     until: Option<Moment>,
-    /// Keep printing new events. JSON then has one event on each line
+    /// Keep printing new events. With JSON, prints one event per line
     #[arg(short, long)]
     follow: bool,
-    /// Show only the outages, one row for each
+    /// Show only outages, one per row
     #[arg(long, conflicts_with = "follow")]
     outages: bool,
     #[command(flatten)]
@@ -135,7 +135,7 @@ fn list(args: &EventsArgs, mut all: Events, (since, until): (u64, u64)) -> Resul
     show(args.listing.format, &all, |all| {
         if all.events.is_empty() && all.outages.is_empty() {
             let kind = if args.outages { "outages" } else { "events" };
-            let what = args.what.as_ref().map(|it| format!(" of {it}")).unwrap_or_default();
+            let what = args.what.as_ref().map(|it| format!(" for {it}")).unwrap_or_default();
             return format!("No {kind}{what} from {} to {}\n", local(since), local(until));
         }
         if args.outages {
@@ -234,7 +234,7 @@ fn local(ms: u64) -> String {
 fn time(text: &str) -> Result<Moment, String> {
     let unix_ms = parse_time(text, &ZonedDateTime::now()).and_then(|ms| u64::try_from(ms).ok());
     unix_ms.map(|unix_ms| Moment { unix_ms, is_daily: text.contains(':') && !text.contains('-') }).ok_or_else(|| {
-        "not a time; write a duration such as 90m, a time of day such as 03:00, a date such as 2026-01-31T03:00, or Unix seconds".to_owned()
+        "invalid time; use a duration such as 90m, a time of day such as 03:00, a date such as 2026-01-31T03:00, or Unix seconds".to_owned()
     })
 }
 

@@ -10,14 +10,14 @@ const SHOWN: usize = 8;
 
 pub(crate) fn sections(text: &mut String, status: &Status, paint: Paint) {
     let titles = [
-        ((false, false), "Tasks do not see the addresses of all clients"),
+        ((false, false), "Some client addresses are hidden from tasks"),
         (
             (false, true),
-            "Clients are shut out, because `client_address: required` forbids hiding them",
+            "Clients are blocked because `client_address: required` forbids hiding their addresses",
         ),
         (
             (true, false),
-            "While the fast path is down, as after a boot, clients' addresses are hidden",
+            "Client addresses are hidden while the fast path is down, such as after a boot",
         ),
     ];
     for (kind, title) in titles {

@@ -28,13 +28,13 @@ pub(crate) struct IdentityArgs {
 
 #[derive(Debug, Subcommand)]
 enum IdentityCommand {
-    /// Move a running cluster from its shared key to a key for each node. This node becomes the signer
+    /// Switch a running cluster from its shared key to per-node keys. This node becomes the signer
     #[command(
-        after_help = "Changes nothing if a node is away or has a version without identities. There is no way back.\n\n\
+        after_help = "Changes nothing if a node is unreachable or runs a version without identities. This cannot be undone.\n\n\
                       Example: portolan identity on"
     )]
     On {
-        /// Leave out these nodes. They need a join token afterwards
+        /// Skip these nodes. They will need a join token afterwards
         #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
         without: Vec<String>,
         #[command(flatten)]
@@ -43,9 +43,9 @@ enum IdentityCommand {
     /// Make a member a signer after all signers are lost. Run this on that member, and then on every other node
     #[command(after_help = "Example: portolan identity recover n2")]
     Recover(NodeArgs),
-    /// Let only signers change services, networks, rules and settings, as only managers do in a Swarm. Run this on a signer
+    /// Allow only signers to change services, networks, rules and settings, like managers in a Swarm. Run this on a signer
     #[command(
-        after_help = "Changes nothing while workers declare something, or while an agent is older than 0.6. It names these.\n\n\
+        after_help = "If any worker still declares something, or any agent is older than 0.6, lists them and changes nothing.\n\n\
                       Example: portolan identity restrict on"
     )]
     Restrict {
@@ -65,30 +65,30 @@ enum Switch {
 /// The subcommands of `portolan node` that a signer runs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SignerCommand {
-    /// Remove a node from the cluster for ever, by its name or its key. Run this on a signer
+    /// Permanently remove a node from the cluster, by name or key. Run this on a signer
     #[command(
         visible_alias = "rm",
-        after_help = "Names the members that have not confirmed.\n\nExample: portolan node remove n3"
+        after_help = "Lists any members that did not confirm.\n\nExample: portolan node remove n3"
     )]
     Remove {
         #[command(flatten)]
         node: NodeArgs,
-        /// Of the nodes that a removed signer admitted, keep only these [default: all that this node knows]
+        /// When removing a signer, which of the nodes it admitted to keep [default: all known to this node]
         #[arg(long, value_name = "NODE,...", value_delimiter = ',', num_args = 0..=1, require_equals = true)]
         keep: Option<Vec<String>>,
-        /// The node has lost its state, and the Swarm may admit it again with a new key
+        /// Let the Swarm readmit the node with a new key, because it lost its state
         #[arg(long)]
         reinstalled: bool,
     },
-    /// Make a member a signer, which admits and removes nodes
+    /// Make a member a signer, so it can admit and remove nodes
     #[command(after_help = "Example: portolan node promote n2")]
     Promote(NodeArgs),
-    /// Make a signer a plain member
+    /// Demote a signer to a regular member
     #[command(after_help = "Example: portolan node demote n2")]
     Demote {
         #[command(flatten)]
         node: NodeArgs,
-        /// Go on if the signer does not answer. The nodes that it has admitted unheard then need new tokens
+        /// Continue even if the signer is unreachable. Nodes it admitted while out of contact will need new tokens
         #[arg(long)]
         force: bool,
     },
@@ -111,11 +111,11 @@ pub(super) async fn identity(client: &Client, args: IdentityArgs) -> Result<(), 
             let list: IdentityList = client.get("/v1/identity").await?;
             if list.accepts_shared_key {
                 return Err(Failure::failed(format!(
-                    "the move has begun, and ends by itself once all agents run; until then the shared key still counts; not confirmed: {}",
+                    "the switch has started and will finish once all agents are running; until then the shared key is still accepted; not confirmed: {}",
                     shorten(&signed.unconfirmed, SHOWN)
                 )));
             }
-            let done = "each node has its own key, and the shared key admits nobody";
+            let done = "each node has its own key, and the shared key is no longer accepted";
             show(listing.format, &signed, |signed| outcome(done, signed))
         }
         Some(IdentityCommand::Restrict { state, listing }) => {
@@ -123,14 +123,14 @@ pub(super) async fn identity(client: &Client, args: IdentityArgs) -> Result<(), 
             let signed: Signed =
                 client.post("/v1/identity/restrict", &RestrictWorkers { on }).await?;
             let done = if on {
-                "workers are restricted: only signers change the cluster"
+                "workers are restricted: only signers can change the cluster"
             } else {
                 "every member may change the cluster"
             };
             show(listing.format, &signed, |signed| match &signed.unconfirmed[..] {
                 [] => outcome(done, signed),
                 names => format!(
-                    "{done}\nnot confirmed by these members, which follow when they next reach a signer: {}\n",
+                    "{done}\nnot confirmed by these members, which will catch up when they next reach a signer: {}\n",
                     shorten(names, SHOWN)
                 ),
             })
@@ -158,14 +158,14 @@ pub(super) async fn sign(client: &Client, command: SignerCommand) -> Result<(), 
         SignerCommand::Remove { node, keep, reinstalled } => {
             let keep = keep.map(|names| names.into_iter().filter(|it| !it.is_empty()).collect());
             let request = RemoveNode { name: node.name.clone(), keep, reinstalled };
-            (client.post("/v1/node/remove", &request).await?, node, "is removed")
+            (client.post("/v1/node/remove", &request).await?, node, "was removed")
         }
         SignerCommand::Promote(node) => {
             (client.post("/v1/node/promote", &named(&node)).await?, node, "is a signer")
         }
         SignerCommand::Demote { node, force } => {
             let request = DemoteNode { name: node.name.clone(), force };
-            (client.post("/v1/node/demote", &request).await?, node, "is no signer")
+            (client.post("/v1/node/demote", &request).await?, node, "is no longer a signer")
         }
     };
     show(node.listing.format, &signed, |signed| outcome(&format!("{} {done}", node.name), signed))
@@ -174,11 +174,11 @@ pub(super) async fn sign(client: &Client, command: SignerCommand) -> Result<(), 
 fn outcome(done: &str, signed: &Signed) -> String {
     let mut text = format!("{done}\n");
     for (names, what) in [
-        (&signed.kept, "it admitted these nodes, which stay members"),
-        (&signed.dropped, "these nodes lose their admissions with it, and need new tokens"),
+        (&signed.kept, "it admitted these nodes, which remain members"),
+        (&signed.dropped, "these nodes lost their admissions along with it and need new tokens"),
         (
             &signed.unconfirmed,
-            "not confirmed by these members, which follow when they next reach another one",
+            "not confirmed by these members, which will catch up when they next reach another member",
         ),
     ] {
         if !names.is_empty() {
@@ -193,7 +193,7 @@ fn outcome(done: &str, signed: &Signed) -> String {
 
 fn list(list: &IdentityList) -> String {
     if list.cluster.is_none() {
-        return "This node has no identity. `portolan identity on` moves a cluster with a shared key to identities.\n".to_owned();
+        return "This node has no identity. `portolan identity on` switches a cluster from a shared key to identities.\n".to_owned();
     }
     let mut table = Table::new(["NAME", "ROLE", "KEY", "ADMITTED BY", "CONFIRMED", "SWARM NODE"]);
     for row in &list.nodes {
@@ -210,19 +210,19 @@ fn list(list: &IdentityList) -> String {
     for HiddenSigner { name, key } in &list.hidden_signers {
         let _ = writeln!(
             text,
-            "\nThe key {key} has lost the name {name}, and can still sign: portolan node remove {key}"
+            "\nThe key {key} no longer owns the name {name}, but can still sign: portolan node remove {key}"
         );
     }
     if list.accepts_shared_key {
-        text.push_str("\nThe shared key still counts, until all nodes have their admissions.\n");
+        text.push_str("\nThe shared key is still accepted until all nodes have been admitted.\n");
     }
     if list.restricts_workers {
-        text.push_str("\nWorkers are restricted: only signers change the cluster.\n");
+        text.push_str("\nWorkers are restricted: only signers can change the cluster.\n");
     } else if !list.accepts_shared_key && list.nodes.iter().any(|row| !row.signer) {
-        text.push_str("\nEvery member may change the cluster. To leave that to signers, run `portolan identity restrict on`.\n");
+        text.push_str("\nEvery member may change the cluster. To allow only signers, run `portolan identity restrict on`.\n");
     }
     if list.open_tokens > 0 {
-        let _ = writeln!(text, "\nOpen join tokens of this node: {}", list.open_tokens);
+        let _ = writeln!(text, "\nUnused join tokens from this node: {}", list.open_tokens);
     }
     text
 }

@@ -22,20 +22,20 @@ const DEFAULT_CLUSTER: &str = "portolan";
 /// The time for which a token can be used, unless the operator gives another.
 const TOKEN_TTL: Duration = Duration::from_hours(1);
 const ADVERTISE: &str =
-    "If the node has several addresses, use --advertise to name the one that other nodes reach.\n";
+    "If the node has several addresses, set --advertise to the one that other nodes can reach.\n";
 
 #[derive(Debug, Args)]
 pub(crate) struct JoinTokenArgs {
-    /// The time for which the token can be used, such as 10m or 24h [default: 1h]
+    /// How long the token is valid, such as 10m or 24h [default: 1h]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     expires: Option<Duration>,
-    /// Make the new node a signer, which admits and removes nodes
+    /// Make the new node a signer, so it can admit and remove nodes
     #[arg(long)]
     signer: bool,
     /// Print only the token
     #[arg(short, long, conflicts_with = "format")]
     quiet: bool,
-    /// Revoke all tokens of this node that were not used yet
+    /// Revoke all of this node's unused tokens
     #[arg(long, conflicts_with_all = ["expires", "signer", "quiet"])]
     revoke: bool,
     #[command(flatten)]
@@ -77,9 +77,9 @@ struct WithToken {
 fn token_commands(IssuedToken { token, expires_in_ms }: &IssuedToken) -> String {
     format!(
         "To install the packages, run this on the new node as root:\n\n  \
-         sh install.sh --join-token {token}\n\nOr this, if it already has the portolan program:\n\n  \
+         sh install.sh --join-token {token}\n\nOr, if it already has the portolan binary:\n\n  \
          portolan agent --join-token {token}\n\n\
-         The token admits one node, within {}, while this agent runs.\n{ADVERTISE}",
+         The token admits one node. It is valid for {}, as long as this agent keeps running.\n{ADVERTISE}",
         table::duration(expires_in_ms / 1000)
     )
 }
@@ -129,7 +129,7 @@ fn text(joining: &Joining, key: Option<&str>) -> String {
         let _ = write!(
             text,
             "To install the packages, run this on the new node as root:\n\n  \
-             sh install.sh --key {key} --join {} --data-path-port {}\n\nOr this, if it already has the portolan program:\n\n",
+             sh install.sh --key {key} --join {} --data-path-port {}\n\nOr, if it already has the portolan binary:\n\n",
             joining.join, joining.data_path_port
         );
     } else {
@@ -154,7 +154,7 @@ fn text(joining: &Joining, key: Option<&str>) -> String {
     let _ = write!(text, "\n\n{ADVERTISE}{}", ports(joining));
     if joining.swarm {
         text.push_str(
-            "On a node of this Swarm you can omit --join, --data-path-port and --advertise: the Docker engine knows them.\n",
+            "On a node in this Swarm you can omit --join, --data-path-port and --advertise: the Docker engine knows them.\n",
         );
     }
     text
@@ -198,7 +198,7 @@ mod tests {
         let other = Joining { cluster: "blue".into(), swarm: true, ..joining() };
         let shown = text(&other, None);
         assert!(shown.contains("agent --insecure --join") && shown.contains(" --cluster blue\n"));
-        assert!(shown.contains("On a node of this Swarm"));
+        assert!(shown.contains("On a node in this Swarm"));
     }
 
     #[test]

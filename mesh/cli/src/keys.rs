@@ -30,14 +30,14 @@ pub(crate) fn keygen(file: Option<&Path>) -> Result<(), Failure> {
         .open(file)
         .map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => Failure::failed(format!(
-                "{shown} already exists and may contain the key of a cluster; remove it first, or give another name"
+                "{shown} already exists and may contain a cluster's key; remove it first, or choose another name"
             )),
             _ => Failure::failed(format!("{shown}: {}", portolan_config::reason(&error))),
         })?;
     let written = writeln!(out, "{}", key.reveal()).and_then(|()| out.sync_all());
     written.map_err(|error| {
         Failure::failed(format!(
-            "{shown}: {}; the file has no complete key, so remove it",
+            "{shown}: {}; the key file is incomplete, so remove it",
             portolan_config::reason(&error)
         ))
     })?;
@@ -60,7 +60,7 @@ pub(crate) fn read_key(from: &str) -> Result<Key, Failure> {
         Failure::input(format!(
             "{from}: cannot be read: {}; {}",
             portolan_config::reason(&error),
-            portolan_config::remedy(&error, "give a file that `portolan keygen` made")
+            portolan_config::remedy(&error, "specify a file created by `portolan keygen`")
         ))
     })?;
     let wrong = |error| Failure::input(format!("{from}: {}", with_causes(&error)));

@@ -19,7 +19,7 @@ use crate::args::LeaveArgs;
 /// The time limit for leaving. The agent waits for the drain times of the node's services.
 const LEAVE_TIMEOUT: Duration = Duration::from_hours(1);
 
-const LAST_SIGNER: &str = "this deletes the key of the cluster's only signer; the other nodes go on, but can admit and remove nobody until you run `portolan identity recover NAME` on each of them";
+const LAST_SIGNER: &str = "this deletes the key of the cluster's only signer; the other nodes keep running, but cannot admit or remove nodes until you run `portolan identity recover NAME` on each of them";
 
 /// Leaves the cluster. With `--clean` this also works if no agent runs.
 pub(crate) fn leave(host: &Host, socket: Option<String>, args: LeaveArgs) -> Result<(), Failure> {
@@ -60,7 +60,7 @@ pub(crate) fn leave(host: &Host, socket: Option<String>, args: LeaveArgs) -> Res
             }
             complain((host.dns_warning)(&config).as_slice());
             (host.clean)(&config).map_err(Failure::Failed)?;
-            print("no agent was running; removed what an earlier agent had left behind\n")
+            print("no agent was running; removed what an earlier agent left behind\n")
         }
         Err(error) => Err(error.into()),
     }

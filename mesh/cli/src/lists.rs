@@ -171,7 +171,7 @@ fn plain(value: &Value) -> String {
 pub(crate) fn flows(rows: &[Value]) -> String {
     let mut table = Table::new([
         "CLIENT",
-        "DIALLED",
+        "DESTINATION",
         "SERVICE",
         "TASK",
         "ADDRESS",

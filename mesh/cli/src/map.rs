@@ -7,7 +7,7 @@ use portolan_command::table::{Paint, Table, bytes};
 
 pub(super) fn table(map: &ClusterMap) -> String {
     if map.rows.is_empty() {
-        return "No container has made or got a call yet.\n".to_owned();
+        return "No container has made or received a call yet.\n".to_owned();
     }
     let mut table = Table::new([
         "FROM",
@@ -74,7 +74,7 @@ pub(super) fn verdicts(all: &[CallVerdict], paint: Paint) -> String {
         let _ = if *unknown {
             writeln!(
                 text,
-                "{from} to {to}, port {port}: unknown\n  by the declared rules it would be {word}"
+                "{from} to {to}, port {port}: unknown\n  under the declared rules it would be {word}"
             )
         } else {
             writeln!(text, "{from} to {to}, port {port}: {word}")

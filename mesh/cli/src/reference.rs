@@ -9,7 +9,7 @@ use crate::help;
 const INTRODUCTION: &str = "\
 # Commands
 
-This page has the usage and the options of every command. `make docs` generates it from the program's help, and
+This page lists every command's usage and options. `make docs` generates it from the built-in help, and
 `portolan COMMAND --help` adds an example. All commands take `--socket`. With `[--format json]`, a command can print JSON for scripts.
 ";
 

@@ -63,7 +63,7 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
             let path = format!("/v1/networks/{}/move", args.network);
             let row: NetworkRow = client.post(&path, &Move { subnet }).await?;
             show(args.listing.format, &row, |row| {
-                format!("network {} has subnet {}\n", row.name, row.subnet)
+                format!("network {} now uses subnet {}\n", row.name, row.subnet)
             })
         }
         Command::Services(Listing { format })
@@ -176,7 +176,7 @@ async fn request(client: &Client, command: Command) -> Result<(), Failure> {
         | Command::Check(_)
         | Command::Completion(_)
         | Command::Boot(_)
-        | Command::Man(_) => Err(Failure::failed("this command does not ask the agent")),
+        | Command::Man(_) => Err(Failure::failed("this command does not use the agent")),
     }
 }
 
@@ -237,11 +237,7 @@ fn applied_lines(applied: &Applied) -> String {
     lines(&mut text, "task", &applied.tasks);
     lines(&mut text, "chosen port", &applied.chosen_ports);
     if !applied.ignored.is_empty() {
-        let _ = writeln!(
-            text,
-            "ignored keys, which do not concern the network: {}",
-            applied.ignored.join(", ")
-        );
+        let _ = writeln!(text, "keys that Portolan does not need: {}", applied.ignored.join(", "));
     }
     lines(&mut text, "warning:", &applied.warnings);
     lines(&mut text, "problem:", &applied.problems);

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use portolan_api::{DockerRow, PortRow, Problem, Status, Traffic};
+use portolan_api::{DockerRow, PortRow, Status, Traffic};
 use portolan_command::table::{Paint, Table, count, duration, shorten};
 
 use crate::{encryption, hidden_clients};
@@ -68,7 +68,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
         let serves = if plane.serving {
             paint.good(&format!("serves {}", count(plane.frontends, "port")))
         } else {
-            "does not serve".to_owned()
+            "not serving".to_owned()
         };
         let reason =
             if plane.reason.is_empty() { String::new() } else { format!(": {}", plane.reason) };
@@ -77,7 +77,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     }
     if let Some(Traffic { open, period_s, new, failed }) = status.traffic {
         let is_partial = status.ports.iter().any(|port| port.plane == "docker");
-        let caveat = if is_partial { ", without the ports that Docker serves" } else { "" };
+        let caveat = if is_partial { ", excluding ports that Docker serves" } else { "" };
         let [new, failed] = [(new, "new connection"), (failed, "failure")]
             .map(|(number, noun)| count(usize::try_from(number).unwrap_or(usize::MAX), noun));
         line(
@@ -89,8 +89,7 @@ pub(crate) fn screen(status: &Status, paint: Paint) -> String {
     hidden_clients::sections(&mut text, status, paint);
     encryption::unencrypted(&mut text, &status.unencrypted, paint);
     open_on_ingress(&mut text, &status.open_on_ingress, paint);
-    problems(&mut text, &status.problems, paint);
-    warnings(&mut text, &status.findings, paint);
+    findings(&mut text, status, paint);
     text
 }
 
@@ -183,7 +182,7 @@ fn open_on_ingress(text: &mut String, services: &[String], paint: Paint) {
     let _ = writeln!(
         text,
         "\n{}\n  {}\n  To isolate them, upgrade all agents and set ingress_calls to deny",
-        paint.title("These services can call each other over the network ingress"),
+        paint.title("These services can call each other over the ingress network"),
         shorten(&names, NAMES_IN_LINE)
     );
 }
@@ -197,13 +196,23 @@ pub(crate) fn problems(text: &mut String, problems: &[String], paint: Paint) {
     list(text, problems);
 }
 
-fn warnings(text: &mut String, findings: &[Problem], paint: Paint) {
-    let warnings = findings.iter().filter(|problem| !problem.is_error());
+/// Lists the errors, then the warnings. A bare "No problems" means that there are neither.
+fn findings(text: &mut String, status: &Status, paint: Paint) {
+    let warnings = status.findings.iter().filter(|problem| !problem.is_error());
     let warnings: Vec<String> = warnings.map(ToString::to_string).collect();
-    if !warnings.is_empty() {
-        let _ = writeln!(text, "\n{}", paint.title(&count(warnings.len(), "warning")));
-        list(text, &warnings);
+    if warnings.is_empty() {
+        problems(text, &status.problems, paint);
+        return;
     }
+
+    let mut title = count(warnings.len(), "warning");
+    if status.problems.is_empty() {
+        title = format!("No problems apart from {title}");
+    } else {
+        problems(text, &status.problems, paint);
+    }
+    let _ = writeln!(text, "\n{}", paint.title(&title));
+    list(text, &warnings);
 }
 
 fn list(text: &mut String, problems: &[String]) {
@@ -219,7 +228,7 @@ fn list(text: &mut String, problems: &[String]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use portolan_api::{Code, Counts, PlaneRow, Severity};
+    use portolan_api::{Code, Counts, PlaneRow, Problem, Severity};
 
     #[test]
     fn the_screen_shows_what_is_wrong_first() {
@@ -294,9 +303,12 @@ mod tests {
         assert!(lines[header + 1].starts_with("*:80/tcp"), "{screen}");
         assert!(lines.iter().all(|line| line.len() <= 80), "{screen}");
         assert_eq!(screen.matches("relay: PROXY protocol").count(), 1, "{screen}");
-        assert!(screen.contains("over the network ingress\n  blog, shop\n"), "{screen}");
+        assert!(screen.contains("over the ingress network\n  blog, shop\n"), "{screen}");
         assert!(lines.contains(&"and 6 more: portolan services"), "{screen}");
         let end = "\n1 problem\n  port 80/tcp is held\n\n1 warning\n  odd\n";
         assert!(screen.ends_with(end), "{screen}");
+
+        let screen = super::screen(&Status { problems: vec![], ..status }, Paint::never());
+        assert!(screen.ends_with("deny\n\nNo problems apart from 1 warning\n  odd\n"), "{screen}");
     }
 }

@@ -66,7 +66,7 @@ pub(crate) async fn support(client: &Client, args: SupportArgs) -> Result<(), Fa
     let written = write(&path, &files, &redactor);
     written.map_err(|error| Failure::failed(format!("{}: {error}", path.display())))?;
     print(&format!(
-        "{}\nThe file contains addresses and names of your cluster, but no keys. Check it before you publish it\n",
+        "{}\nThe file contains addresses and names from your cluster, but no keys. Review it before publishing\n",
         path.display()
     ))
 }
@@ -85,11 +85,11 @@ fn log() -> String {
     match Command::new(program).args(args).output() {
         Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into(),
         Ok(output) => format!(
-            "{program} has failed ({}): {}\n",
+            "{program} failed ({}): {}\n",
             output.status,
             String::from_utf8_lossy(&output.stderr).trim()
         ),
-        Err(error) => format!("{program}: {error}; add the agent's log yourself\n"),
+        Err(error) => format!("{program}: {error}; attach the agent's log manually\n"),
     }
 }
 

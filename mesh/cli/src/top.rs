@@ -25,16 +25,16 @@ const PRINTED_CLIENTS: usize = 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
-    /// The name of a service, a published port such as 443/tcp, or the address or range of clients [default: all]
+    /// A service name, a published port such as 443/tcp, or a client address or range [default: all]
     #[arg(value_name = "SERVICE|PORT|ADDRESS")]
     pub(crate) what: Option<String>,
-    /// Show each client, or sum them up by /24 and /48
+    /// Show each client, or group them by /24 and /48
     #[arg(long, value_enum, default_value_t = By::Client)]
     by: By,
-    /// Rank the clients by this column [default: attempts plus open connections]
+    /// Sort clients by this column [default: attempts plus open connections]
     #[arg(long, value_enum, value_name = "COLUMN")]
     sort: Option<Column>,
-    /// Print once, also in a terminal
+    /// Print once, even in a terminal
     #[arg(long)]
     no_stream: bool,
     #[command(flatten)]
@@ -107,8 +107,7 @@ pub(crate) async fn run(
 
 fn page(top: &Top, room: Room) -> String {
     if top.ports.is_empty() {
-        return "Portolan serves no such published port. `portolan services` lists the ports.\n"
-            .to_owned();
+        return "No matching published ports. `portolan services` lists the ports.\n".to_owned();
     }
     let mut ports =
         Table::new(["PORT", "SERVICE", "OPEN", "NEW/S", "IN/S", "OUT/S", "FAILED/S", "REFUSED/S"]);
@@ -130,12 +129,12 @@ fn page(top: &Top, room: Room) -> String {
     }
     let mut text = ports.fitted(room.columns, &["IN/S", "OPEN", "OUT/S", "REFUSED/S"]).render();
     if let more @ 1.. = top.ports.len().saturating_sub(room.ports) {
-        let _ = writeln!(text, "and {more} more, which --no-stream lists");
+        let _ = writeln!(text, "and {more} more; use --no-stream to list all");
     }
     for it in top.ports.iter().take(room.ports).filter(|it| it.held > 0) {
         let _ = writeln!(
             text,
-            "{} of {} has no task, and holds {}",
+            "{} of {} has no tasks and is holding {}",
             it.port,
             it.service,
             count(it.held as usize, "client")
@@ -152,7 +151,7 @@ fn page(top: &Top, room: Room) -> String {
         "ATTEMPTS/MIN",
         "REFUSED/MIN",
         "BYTES/S",
-        "ENTERS AT",
+        "ENTRY NODES",
     ]);
     for it in top.clients.iter().take(room.clients) {
         let [open, attempts, refused] =
@@ -170,5 +169,5 @@ fn page(top: &Top, room: Room) -> String {
         ]);
     }
     text + "\n"
-        + &clients.fitted(room.columns, &["ENTERS AT", "SERVICE", "REFUSED/MIN", "PORT"]).render()
+        + &clients.fitted(room.columns, &["ENTRY NODES", "SERVICE", "REFUSED/MIN", "PORT"]).render()
 }

@@ -39,7 +39,7 @@ async fn listen(client: &Client, args: &TraceArgs) -> Result<(), Failure> {
             Err(_) => return shown.judged(args),
             Ok(Ok(Some(line))) => shown.line(line)?,
             Ok(Ok(None)) if shown.follow.is_over() => return Ok(()),
-            Ok(Ok(None)) => return Err(Failure::failed("the agent has ended the trace")),
+            Ok(Ok(None)) => return Err(Failure::failed("the agent stopped the trace")),
             Ok(Err(error)) => return Err(error.into()),
         }
         if args.count.is_some_and(|count| shown.packets >= count.get()) {
@@ -121,7 +121,7 @@ impl Shown {
             Some(frontend) => format!("from {} to {frontend}", self.client),
             None => format!("from {}", self.client),
         };
-        let mut lines = vec![format!("({} listens for packets {from})", start.node)];
+        let mut lines = vec![format!("({} is listening for packets {from})", start.node)];
         if let Some(frontend) = self.frontend.filter(|_| start.frontends.is_empty()) {
             lines.push(format!("(no service publishes {frontend} on {})", start.node));
         }
@@ -141,7 +141,7 @@ impl Shown {
             return Ok(());
         }
         Err(Failure::failed(format!(
-            "{} saw no packet of {} within {:?}; run the trace on the node that the client connects to",
+            "{} saw no packets from {} within {:?}; run the trace on the node that the client connects to",
             self.node, self.client, args.within
         )))
     }

@@ -30,7 +30,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, clap::Args)]
 #[command(group = clap::ArgGroup::new("protocols").required(true).multiple(true).args(["http", "udp"]))]
 pub(crate) struct WhoamiArgs {
-    /// Answer HTTP on this port, on any path. /health, /wait?ms=N and /bytes/N are special
+    /// Serve HTTP on this port, for any path. /health, /wait?ms=N and /bytes/N are special
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub http: Option<u16>,
     /// Answer UDP datagrams on this port
@@ -92,14 +92,14 @@ async fn serve(args: &WhoamiArgs) -> anyhow::Result<()> {
     // UDP comes first, so that an open TCP port proves both.
     if let Some(port) = args.udp {
         let socket = bind(args.listen, port, Type::DGRAM).with_context(|| {
-            format!("port {port}/udp cannot be bound; choose another one with --udp")
+            format!("cannot bind port {port}/udp; choose another one with --udp")
         })?;
         let socket = tokio::net::UdpSocket::from_std(socket.into())?;
         servers.spawn(datagram::serve(socket, name.clone(), stop.clone()));
     }
     if let Some(port) = args.http {
         let socket = bind(args.listen, port, Type::STREAM).with_context(|| {
-            format!("port {port}/tcp cannot be bound; choose another one with --http")
+            format!("cannot bind port {port}/tcp; choose another one with --http")
         })?;
         let listener = tokio::net::TcpListener::from_std(socket.into())?;
         servers.spawn(http::serve(listener, name.into(), stop.clone()));

@@ -48,7 +48,7 @@ pub enum ClientError {
         source: io::Error,
     },
     /// The connection broke, or the answer was invalid. The agent may have carried out the request.
-    #[error("no valid answer from the agent at {}", .socket.display())]
+    #[error("no valid response from the agent at {}", .socket.display())]
     Broken {
         /// The path of the socket.
         socket: PathBuf,
@@ -68,20 +68,20 @@ pub enum ClientError {
 fn unreachable_because(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused if swarm_service::is_on_swarm() => {
-            let fact = if error.kind() == io::ErrorKind::NotFound { "the socket does not exist" } else { "nothing listens on the socket" };
+            let fact = if error.kind() == io::ErrorKind::NotFound { "the socket does not exist" } else { "nothing is listening on the socket" };
             format!(
-                "{fact}; on a manager of this Swarm, `docker service ps --no-trunc {}` shows why no agent runs here, and `portolan swarm install` deploys the agents",
+                "{fact}; on a manager of this Swarm, `docker service ps --no-trunc {}` shows why no agent is running here, and `portolan swarm install` deploys the agents",
                 swarm_service::SERVICE
             )
         }
         io::ErrorKind::NotFound => "the socket does not exist; start an agent with `portolan agent \
-                                    --new-cluster` or `--join-token TOKEN`, or name its socket with --socket"
+                                    --new-cluster` or `--join-token TOKEN`, or specify its socket with --socket"
             .to_owned(),
-        io::ErrorKind::ConnectionRefused => "nothing listens on the socket; the agent has stopped, start it \
+        io::ErrorKind::ConnectionRefused => "nothing is listening on the socket; the agent has stopped, so start it \
                                              again with `portolan agent`"
             .to_owned(),
         io::ErrorKind::PermissionDenied => {
-            "permission denied; use sudo, or the user that runs the agent".to_owned()
+            "permission denied; use sudo, or run as the agent's user".to_owned()
         }
         _ => error.to_string(),
     }
@@ -208,7 +208,7 @@ impl Client {
         match serde_json::from_slice::<ErrorBody>(body) {
             Ok(body) if !body.errors.is_empty() => ClientError::Refused(body),
             // An agent of another version may not know the path, and then sends no `ErrorBody`.
-            _ => self.broken(format!("status {status} to {path}")),
+            _ => self.broken(format!("status {status} for {path}")),
         }
     }
 

@@ -58,7 +58,7 @@ fn read_config(file: &Path) -> Result<Layer, Failure> {
     let shown = file.display().to_string();
     let text = std::fs::read_to_string(file).map_err(|error| {
         let reason = reason(&error);
-        let remedy = remedy(&error, "give the path of a TOML file");
+        let remedy = remedy(&error, "specify the path to a TOML file");
         Failure::input(format!("{shown}: cannot be read: {reason}; {remedy}"))
     })?;
     Ok(parse_toml(&text, &shown))

@@ -24,7 +24,7 @@ pub struct Listing {
 /// Parses the value of a flag, such as `30s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     match portolan_provider::parse_duration(text) {
-        Ok(0) => Err("the time must be longer than 0; give one such as 30s".to_owned()),
+        Ok(0) => Err("the duration must be greater than 0, such as 30s".to_owned()),
         Ok(ms) => Ok(Duration::from_millis(ms.into())),
         Err(error) => Err(error.to_string()),
     }

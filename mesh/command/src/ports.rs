@@ -70,7 +70,7 @@ pub fn all_work(nodes: &[NodePorts]) -> Result<(), Failure> {
     let lines = [
         (dead > 0).then(|| {
             format!(
-                "no healthy task for {}; `portolan explain SERVICE` tells more",
+                "no healthy task for {}; `portolan explain SERVICE` shows why",
                 count(dead, "port")
             )
         }),

@@ -26,7 +26,7 @@ pub(super) fn make(cluster: &Cluster, stop: &Stop) -> Result<Vec<MapRow>> {
     };
     let (allowed, refused) = (address(web)?, address(closed)?);
     http_get(&closed.namespace, &format!("{allowed}"))?;
-    stop.wait_until(STEP_TIMEOUT, "the rule of host-web refuses web", || {
+    stop.wait_until(STEP_TIMEOUT, "host-web's rule refuses web", || {
         web.namespace.enter(|| Ok(TcpStream::connect_timeout(&refused, PATIENCE).err()))
     })?;
     let first = cluster.agents().first().context("no node")?;

@@ -62,7 +62,7 @@ pub(super) struct Task {
 impl Cluster {
     /// Removes what an earlier demo left behind, and creates the namespaces.
     pub(super) fn new(plan: &Plan) -> Result<Self> {
-        let program = env::current_exe().context("cannot find this program's own file")?;
+        let program = env::current_exe().context("cannot find the portolan binary")?;
         let lab = Lab::new(PREFIX)?;
         let join = |name: &String| -> Result<Agent> {
             let node = lab.node(name)?;
@@ -184,7 +184,7 @@ impl Cluster {
             let services: Vec<ServiceRow> = self.call(agent, &["services"])?;
             let known = |task: &PlannedTask| services.iter().any(|s| s.name == task.service);
             match plan.tasks.iter().find(|task| !known(task)) {
-                Some(task) => bail!("{} not yet", task.service),
+                Some(task) => bail!("{} is still missing", task.service),
                 None => Ok(()),
             }
         })?;
@@ -257,7 +257,7 @@ impl Cluster {
             let what = format!("{} {what}", agent.name());
             stop.wait_until(within, &what, || {
                 if !agent.is_running() {
-                    return Ok(Some(Err(anyhow!("the agent of {} has stopped", agent.name()))));
+                    return Ok(Some(Err(anyhow!("the agent on {} stopped", agent.name()))));
                 }
                 if let Err(error) = check(agent) {
                     notes.show(&format!("until {what}: {error:#}"));

@@ -112,7 +112,10 @@ impl fmt::Display for Guide {
                 status.local_addr(),
             )?;
         }
-        writeln!(f, "\nFrom the client, as root; any node answers, and the tasks take turns:\n")?;
+        writeln!(
+            f,
+            "\nFrom the client, as root (every node answers, and the tasks take turns):\n"
+        )?;
         for node in self.nodes.iter().take(1) {
             writeln!(f, "  ip netns exec {client} curl http://{}", node.at)?;
             writeln!(f, "  echo hi | ip netns exec {client} socat -t2 - UDP:{}", node.at)?;
@@ -121,22 +124,19 @@ impl fmt::Display for Guide {
             f,
             "  ip netns exec {client} curl http://{host_node}   (host mode: only this node answers)"
         )?;
-        writeln!(f, "\nThe agent of the first node, as root:\n")?;
+        writeln!(f, "\nWith the first node's agent, as root:\n")?;
         writeln!(
             f,
             "  {program} --socket {socket} status   (or map, nodes, networks, services, tasks)"
         )?;
-        writeln!(
-            f,
-            "  {program} --socket {socket} apply -f {stack}   (after a change of the file)"
-        )?;
+        writeln!(f, "  {program} --socket {socket} apply -f {stack}   (after editing the file)")?;
         writeln!(f, "  {program} --socket {socket} top   (the busiest ports and clients)")?;
         writeln!(
             f,
-            "  {program} --socket {socket} ban {} --for 30s   (then no node answers the client)",
+            "  {program} --socket {socket} ban {} --for 30s   (blocks the client on every node)",
             self.client_address
         )?;
-        writeln!(f, "\nFrom a task, by the service's name:\n")?;
+        writeln!(f, "\nFrom a task, by service name:\n")?;
         write!(f, "  ip netns exec {task} curl http://web")
     }
 }

@@ -16,15 +16,15 @@ pub(super) fn find(pids: &[u32]) -> Result<Vec<String>> {
     for place in PLACES {
         for name in names(Path::new(place))? {
             if name.starts_with(&format!("pt-{PREFIX}-")) {
-                left.push(format!("{place}/{name} is left behind"));
+                left.push(format!("{place}/{name} was left behind"));
             }
         }
     }
-    let program = env::current_exe().context("cannot find this program's own file")?;
+    let program = env::current_exe().context("cannot find the portolan binary")?;
     for pid in pids {
         // The id may belong to another program by now.
         if fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == program) {
-            left.push(format!("process {pid} is left behind"));
+            left.push(format!("process {pid} was left behind"));
         }
     }
     Ok(left)
@@ -48,6 +48,6 @@ mod tests {
     fn a_process_that_still_runs_is_found() {
         let own = std::process::id();
         let left = find(&[own]).unwrap();
-        assert!(left.contains(&format!("process {own} is left behind")), "{left:?}");
+        assert!(left.contains(&format!("process {own} was left behind")), "{left:?}");
     }
 }

@@ -51,7 +51,7 @@ pub struct DemoArgs {
 /// The format of the demo's result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum DemoFormat {
-    /// A table for people.
+    /// A human-readable table.
     Table,
     /// JSON for scripts.
     Json,
@@ -64,7 +64,7 @@ pub enum DemoFormat {
 /// are in the exit code and the result.
 pub fn run(args: &DemoArgs) -> Result<ExitCode> {
     if !rustix::process::geteuid().is_root() {
-        bail!("the demo creates network namespaces, which needs root; run `sudo portolan demo`");
+        bail!("the demo creates network namespaces, which requires root; run `sudo portolan demo`");
     }
     let stop = Stop::on_signals()?;
     let mut progress = Progress::start();
@@ -122,29 +122,29 @@ fn start(
         cluster.start_agents()?;
         cluster.wait_ready(stop, notes)
     })?;
-    progress.step("Waiting until all nodes have found each other", |notes| {
+    progress.step("Waiting for the nodes to find each other", |notes| {
         cluster.wait_members(stop, notes)
     })?;
     progress.step("Applying a stack file on n1", |_| cluster.apply())?;
     progress.step("Starting tasks and attaching them to the overlay", |notes| {
         cluster.start_tasks(plan, stop, notes)
     })?;
-    progress.step("Waiting until the published ports answer on every node", |notes| {
+    progress.step("Waiting for the published ports to answer on every node", |notes| {
         traffic::wait_answered(cluster, plan, stop, notes)
     })?;
-    progress.step("Waiting until each node serves the published ports", |notes| {
+    progress.step("Waiting for each node to serve the published ports", |notes| {
         cluster.wait_planes(stop, notes)
     })?;
     let startup = progress.elapsed();
-    let update = progress.step("Replacing all tasks of web while clients connect", |notes| {
+    let update = progress.step("Replacing all web tasks while clients connect", |notes| {
         let update = update::run(cluster, stop)?;
         traffic::wait_answered(cluster, plan, stop, notes)?;
         cluster.wait_planes(stop, notes).map(|()| update)
     })?;
     let requests =
-        format!("Sending {} requests to each node over TCP and over UDP", traffic::REQUESTS);
+        format!("Sending {} requests to each node over both TCP and UDP", traffic::REQUESTS);
     let answers = progress.step(&requests, |notes| traffic::ask_all(cluster, plan, stop, notes))?;
-    progress.step("Letting tasks call each other, once against a rule", |_| {
+    progress.step("Making calls between tasks, including one that a rule refuses", |_| {
         Summary::new(cluster, plan, (answers, update, calls::make(cluster, stop)?), startup)
     })
 }
@@ -170,7 +170,7 @@ fn stay_up(
             if !agent.is_running() && !ended.contains(&agent.name()) {
                 ended.push(agent.name());
                 progress.say(&format!(
-                    "The agent of {} has stopped; {}",
+                    "The agent on {} stopped; {}",
                     agent.name(),
                     agent.log_tail()
                 ));

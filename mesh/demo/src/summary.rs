@@ -200,15 +200,13 @@ fn misplaced(host: &Host, plan: &Plan) -> Option<String> {
         (Outcome::Answered(by), Some(task)) if *by == task.label => None,
         (Outcome::Refused, None) => None,
         (Outcome::Answered(by), _) => Some(format!(
-            "{node}: port {HOST_PORT} in host mode was answered by {by}, which does not run there"
+            "{node}: host-mode port {HOST_PORT} was answered by {by}, which does not run there"
         )),
         (Outcome::Refused, Some(task)) => Some(format!(
-            "{node}: port {HOST_PORT} in host mode refused the connection, although {} runs there",
+            "{node}: host-mode port {HOST_PORT} refused the connection, although {} runs there",
             task.label
         )),
-        (Outcome::Failed(error), _) => {
-            Some(format!("{node}: port {HOST_PORT} in host mode: {error}"))
-        }
+        (Outcome::Failed(error), _) => Some(format!("{node}: host-mode port {HOST_PORT}: {error}")),
     }
 }
 
@@ -230,7 +228,7 @@ impl fmt::Display for Summary {
         }
         writeln!(
             f,
-            "Requests of the client to each node, and the tasks that answered:\n\n{table}\n"
+            "The client's requests to each node, and the tasks that answered:\n\n{table}\n"
         )?;
         let mut seen = BTreeMap::<String, Vec<&str>>::new();
         for node in &self.nodes {
@@ -242,7 +240,7 @@ impl fmt::Display for Summary {
         writeln!(f, "\n{}", self.update)?;
         writeln!(
             f,
-            "\nWho has called whom. The rule `from: none` lets no task call host-web:\n\n{}\n",
+            "\nCalls between tasks. The rule `from: none` blocks all calls to host-web:\n\n{}\n",
             calls::table(&self.map)
         )?;
         if self.ok {

@@ -155,9 +155,9 @@ fn ask(cluster: &Cluster, plan: &Plan, agent: &Agent, protocol: Protocol) -> Res
     };
     Ok(Answer {
         task: task_in(&answer, plan)
-            .with_context(|| format!("the answer names no task: {answer:?}"))?,
+            .with_context(|| format!("no task name in the response: {answer:?}"))?,
         client: client_in(&answer)
-            .with_context(|| format!("the answer names no client: {answer:?}"))?,
+            .with_context(|| format!("no client address in the response: {answer:?}"))?,
     })
 }
 
@@ -165,9 +165,10 @@ fn ask_host(cluster: &Cluster, plan: &Plan, agent: &Agent) -> Outcome {
     match http_get(cluster.client(), &agent.at(HOST_PORT).to_string()) {
         Ok(answer) => match task_in(&answer.body, plan) {
             Some(task) => Outcome::Answered(task),
-            None => {
-                Outcome::Failed(format!("status {}, and the answer names no task", answer.status))
-            }
+            None => Outcome::Failed(format!(
+                "status {}, with no task name in the response",
+                answer.status
+            )),
         },
         Err(error) if is_refused(&error) => Outcome::Refused,
         Err(error) => Outcome::Failed(format!("{error:#}")),

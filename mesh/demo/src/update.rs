@@ -46,7 +46,7 @@ impl fmt::Display for HeldUpdate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "During an update web had no task. {} clients were held for up to {:.1} s, and {} of them were then served.",
+            "During the update, web had no tasks. {} clients were held for up to {:.1} s, and {} of them were then served.",
             self.requests,
             self.longest_wait_ms as f64 / 1000.0,
             self.requests - self.failed.len()

@@ -23,7 +23,7 @@ const SHOWN: usize = 60;
 const REMEDY: &str =
     "begin each line with an address or a range such as 198.51.100.0/24, or with # for a comment";
 const RANGE_REMEDY: &str =
-    "write one address on each line, and a range with its prefix length, such as 198.51.100.0/24";
+    "put one address on each line, and write ranges with a prefix length, such as 198.51.100.0/24";
 
 /// Returns the different ranges in a file, or in standard input for `-`.
 pub(super) fn read(file: &Path) -> Result<Vec<IpNetwork>, Failure> {
@@ -39,14 +39,14 @@ pub(super) fn read(file: &Path) -> Result<Vec<IpNetwork>, Failure> {
         Err(error) => Err(format!(
             " cannot be read: {}; {}",
             portolan_config::reason(&error),
-            portolan_config::remedy(&error, "give the path of a file with addresses")
+            portolan_config::remedy(&error, "specify a file of addresses")
         )),
         Ok(size) if size as u64 > MAX_BYTES => {
-            Err(format!(" it is longer than {} MiB; give a shorter list", MAX_BYTES >> 20))
+            Err(format!(" the file is larger than {} MiB; use a shorter list", MAX_BYTES >> 20))
         }
         Ok(_) => parse(&decode(&bytes)),
     };
-    ranges.map_err(|fault| Failure::input(format!("{source}:{fault}. No block list has changed")))
+    ranges.map_err(|fault| Failure::input(format!("{source}:{fault}. No block list was changed")))
 }
 
 /// Returns the text of a file in UTF-8, or in UTF-16 with a byte order mark. Comments may have any encoding.
@@ -81,15 +81,15 @@ fn parse(text: &str) -> Result<Vec<IpNetwork>, String> {
         }
         if reader.ranges.len() > MAX_LIST_ENTRIES {
             return Err(format!(
-                " it has more than the {MAX_LIST_ENTRIES} entries that a cluster holds; give a shorter list"
+                " the file exceeds the cluster's limit of {MAX_LIST_ENTRIES} entries; use a shorter list"
             ));
         }
     }
     if reader.ranges.is_empty() {
-        return Err(lone_header.unwrap_or_else(|| " it has no address; check its download, or remove the list with `portolan unban --list`".to_owned()));
+        return Err(lone_header.unwrap_or_else(|| " the file contains no addresses; check the download, or remove the list with `portolan unban --list`".to_owned()));
     }
     if reader.spamhaus_records > reader.announced_records {
-        return Err(" it lacks the line with \"type\":\"metadata\" that ends each list of Spamhaus, so its download has broken off; download it again".to_owned());
+        return Err(" the file is incomplete: the \"type\":\"metadata\" line that ends every Spamhaus list is missing; download it again".to_owned());
     }
     Ok(reader.ranges.into_iter().collect())
 }
@@ -134,7 +134,7 @@ impl Reader {
         }
         if ["0.0.0.0", "127.0.0.1"].contains(&first) && cells.clone().any(|cell| cell.contains('.'))
         {
-            return Err("this is a hosts file, which blocks names; give a list of addresses");
+            return Err("this is a hosts file, which blocks names; use a list of addresses");
         }
         // Taking only the first address of `FIRST - LAST` would let the others in.
         let second = cells.find(|cell| *cell != "-");
@@ -148,7 +148,7 @@ impl Reader {
     /// Takes a line of Spamhaus, which writes one object for each entry, and a last one about the list itself.
     fn read_json(&mut self, line: &str) -> Result<(), &'static str> {
         let object: Value = serde_json::from_str(line)
-            .map_err(|_| "this is no whole JSON object; check the file's download")?;
+            .map_err(|_| "this is not a complete JSON object; check the download")?;
         if let Some(cidr) = object.get("cidr").and_then(Value::as_str) {
             self.ranges.insert(range(cidr).ok_or(REMEDY)?);
             self.spamhaus_records += u64::from(object.get("sblid").is_some());
@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(parse(&whole).unwrap().len(), 2);
         // Lists that `cat` has joined, and one from which `grep` has removed an entry.
         assert!(parse(&format!("{whole}\n{whole}")).is_ok());
-        assert!(parse(&format!("{first}{whole}")).is_err_and(|fault| fault.contains("broken off")));
+        assert!(parse(&format!("{first}{whole}")).is_err_and(|fault| fault.contains("incomplete")));
         assert!(parse(&format!("{first}{end}")).is_ok());
     }
 

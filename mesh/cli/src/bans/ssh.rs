@@ -16,7 +16,7 @@ pub(super) async fn warning(client: &Client, ranges: &[IpNetwork]) -> Option<Str
     let bans = client.get::<Vec<BanRow>>(&format!("/v1/bans/of?client={own}")).await;
     (!bans.is_ok_and(|bans| bans.is_empty())).then(|| {
         format!(
-            "this bans {own}, from which you are logged in. The node's own SSH stays open; `portolan ban --exempt {own}` lets you \
+            "this bans {own}, the address you are logged in from. The node's own SSH stays open; `portolan ban --exempt {own}` lets you \
              reach the published ports"
         )
     })

@@ -60,15 +60,16 @@ fn became(hop: &TraceHop) -> String {
             hop.to_after
         ),
         TraceVerdict::SentBack => {
-            format!("reply of {task}, through the overlay to {}", peer.unwrap_or("another node"))
+            format!("reply from {task}, through the overlay to {}", peer.unwrap_or("another node"))
         }
         TraceVerdict::GivenBack => {
             let at = peer.map(|node| format!(" on {node}")).unwrap_or_default();
-            format!("reply of {task}{at}, sent to the client from {}", hop.from_after)
+            format!("reply from {task}{at}, sent to the client from {}", hop.from_after)
         }
-        TraceVerdict::Left => hop.meaning.clone().unwrap_or_else(|| {
-            "left to the kernel: not addressed to a port of the fast path".to_owned()
-        }),
+        TraceVerdict::Left => hop
+            .meaning
+            .clone()
+            .unwrap_or_else(|| "left to the kernel: not addressed to a fast-path port".to_owned()),
         TraceVerdict::Dropped => hop
             .meaning
             .clone()
@@ -132,17 +133,20 @@ pub(super) mod tests {
             said(&is(TraceVerdict::Delivered)),
             "new flow from n2, delivered to web.2 (10.208.2.3:80)"
         );
-        assert_eq!(said(&is(TraceVerdict::SentBack)), "reply of web.2, through the overlay to n2");
+        assert_eq!(
+            said(&is(TraceVerdict::SentBack)),
+            "reply from web.2, through the overlay to n2"
+        );
         assert_eq!(
             said(&is(TraceVerdict::GivenBack)),
-            "reply of web.2 on n2, sent to the client from 10.77.0.100:40000"
+            "reply from web.2 on n2, sent to the client from 10.77.0.100:40000"
         );
         let dropped = TraceHop {
             meaning: Some("dropped: for a reason".to_owned()),
             ..is(TraceVerdict::Dropped)
         };
         assert_eq!(said(&dropped), "dropped: for a reason");
-        assert!(said(&is(TraceVerdict::Left)).contains("not addressed to a port"));
+        assert!(said(&is(TraceVerdict::Left)).contains("not addressed to a fast-path port"));
         let error = TraceHop { icmp_error: true, flags: Vec::new(), ..hop() };
         assert!(line(&error).contains(" tcp ICMP error, "));
     }
