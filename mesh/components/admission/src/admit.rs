@@ -65,7 +65,8 @@ impl Identities {
             }
             (Request::Log, Caller::Guest(key)) => {
                 let is_awaited = self.trust.read(|own| own.roster.awaited_root() == Some(key))?;
-                let reason = || IdentityError::Later("it has no orders to repair yet".to_owned());
+                let reason =
+                    || IdentityError::Later("no repair has been requested on it yet".to_owned());
                 is_awaited.then_some(()).ok_or_else(reason)
             }
             _ => return None,
@@ -80,7 +81,7 @@ impl Identities {
             ) => Reply::Later(format!("node {}: {}", self.config.name, error.describe())),
             Err(error) => {
                 tracing::debug!(peer = %addr, %error, "refusing an admission");
-                Reply::Refused(format!("node {} refuses: {}", self.config.name, error.describe()))
+                Reply::Refused(format!("node {} refused: {}", self.config.name, error.describe()))
             }
         })
     }
@@ -115,7 +116,7 @@ impl Identities {
                 redeemed => redeemed?.role,
             };
             own.roster.admit(&own.key, Admission { name: name.clone(), key, role, swarm: None, at_ms })?;
-            tracing::info!(node = name, key = %key.fingerprint(), ?role, "admitting a node by its join token");
+            tracing::info!(node = name, key = %key.fingerprint(), ?role, "admitting a node with a join token");
             Ok(())
         })
         .await

@@ -68,7 +68,7 @@ impl Identities {
             let kept: BTreeSet<String> = kept.map(|member| member.name.clone()).collect();
             Ok((kept, before.into_iter().filter(|it| *it != name && !after.contains(it)).collect()))
         })?;
-        tracing::info!(node = name, "removing a node, as the operator asks");
+        tracing::info!(node = name, "removing a node at the operator's request");
         Ok(Signed { kept: kept.into_iter().collect(), dropped, ..self.confirmed(gossip).await })
     }
 
@@ -123,7 +123,7 @@ impl Identities {
             }
             Ok(())
         })?;
-        tracing::info!(node = name, "trusting a node as a signer, as the operator asks");
+        tracing::info!(node = name, "trusting a node as a signer at the operator's request");
         self.save_changes().await;
         self.exchange_with(gossip, name).await;
         Ok(Signed {

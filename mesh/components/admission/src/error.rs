@@ -16,24 +16,24 @@ pub enum IdentityError {
     #[error("cannot {operation} {path}")]
     Disk { operation: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "{0} is damaged; restore it, or move it away and join as a reinstalled machine (docs/security.md)"
+        "{0} is corrupt; restore it, or move it aside and join as a reinstalled machine (docs/security.md)"
     )]
     Damaged(PathBuf),
     #[error(
         "{path} was written by a later version of portolan (format {found}); install that version"
     )]
     Newer { path: PathBuf, found: u32 },
-    #[error("the kernel gave no random bytes")]
+    #[error("failed to get random bytes from the kernel")]
     Random(#[source] getrandom::Error),
     #[error(
         "the identity in the state directory belongs to node '{0}'; {remedy}", remedy = Remedy::RestoreName
     )]
     OtherName(String),
     #[error(
-        "this node belongs to another cluster than its join token; remove the token, or leave that cluster with `portolan leave --clean`"
+        "the join token is for a different cluster than this node's; remove the token, or leave the current cluster with `portolan leave --clean`"
     )]
     OtherCluster,
-    #[error("this node has no admission; {remedy}", remedy = Remedy::GiveToken)]
+    #[error("this node has not been admitted; {remedy}", remedy = Remedy::GiveToken)]
     NoAdmission,
     /// A signer has refused this node. Contains the signer's words.
     #[error("{0}")]
@@ -46,20 +46,20 @@ pub enum IdentityError {
     #[error("the cluster is still moving to identities; `portolan identity` shows who is missing")]
     Moving,
     #[error(
-        "gossip has no key, so anybody could pose as a member; give all nodes a --key-file first"
+        "gossip has no key, so anyone could pose as a member; give all nodes a --key-file first"
     )]
     Insecure,
-    #[error("this node is a worker of a Swarm; run the command on a manager")]
+    #[error("this node is a Swarm worker; run the command on a manager")]
     Worker,
     #[error(
         "the Swarm decides the role of node {0}; use `docker node promote` or `docker node demote`"
     )]
     RoleOfSwarm(String),
     #[error(
-        "node {0} does not answer, and the nodes that it has admitted unheard would lose their admissions; try again when its agent runs, or add --force"
+        "node {0} is unreachable, and any nodes it admitted without the cluster's knowledge would lose their admissions; try again when its agent is running, or add --force"
     )]
     Unheard(String),
-    #[error("the same command is running already; wait for its end")]
+    #[error("the same command is already running; wait for it to finish")]
     Running,
     /// Some nodes keep the cluster from moving to identities. Contains a line for each.
     #[error("{}", .0.join("\n"))]

@@ -219,7 +219,7 @@ impl Identities {
             ..Stored::default()
         };
         self.save(&mut stored, next).await?;
-        tracing::info!(key = %credentials.key.public().fingerprint(), "this node has its admission");
+        tracing::info!(key = %credentials.key.public().fingerprint(), "this node has been admitted");
         self.trust.replace(credentials);
         Ok(())
     }
@@ -256,7 +256,7 @@ impl Identities {
             Some(Reply::Later(reason)) => Err(IdentityError::Later(reason)),
             Some(Reply::Exchange(_) | Reply::AdmittedWithRestriction(..)) | None => {
                 Err(IdentityError::Later(
-                    "its answer cannot be read; install the same version on both nodes".to_owned(),
+                    "cannot read its response; install the same version on both nodes".to_owned(),
                 ))
             }
         }
@@ -281,7 +281,9 @@ fn open_tokens(stored: &Stored, own: &Credentials) -> Invitations {
     if stored.invitations == none || !stored.is_restored(own) {
         return stored.invitations.clone();
     }
-    tracing::warn!("this node's identity comes from a backup; revoking its open join tokens");
+    tracing::warn!(
+        "this node's identity was restored from a backup; revoking its unused join tokens"
+    );
     none
 }
 

@@ -59,7 +59,7 @@ impl Identities {
             };
             roster.merge(&own);
             roster.take_over(&key, &self.config.name, now_ms())?;
-            tracing::info!("making this manager a signer, as the operator asks");
+            tracing::info!("making this manager a signer at the operator's request");
             self.enter(key, roster, Stage::Required, restriction).await?;
         }
         let mut done = Ok(());
@@ -98,7 +98,7 @@ impl Identities {
             Request::Join { name: self.config.name.clone(), secret: Secret::new([0; 32]) };
         let (roster, answer) = self.roster_of(leader, &key, &request).await?;
         if roster.check_signer(&leader.key).is_err() {
-            return Err(IdentityError::Later(format!("{} is no signer yet", leader.name)));
+            return Err(IdentityError::Later(format!("{} is not a signer yet", leader.name)));
         }
         self.take_admission(key, &answer, Voucher::Operator).await
     }

@@ -116,9 +116,9 @@ impl Identities {
         let is_alone =
             |own: &Credentials| own.roster.admissions().all(|it| it.key == own.key.public());
         (self.config.new_cluster && self.trust.read(is_alone)?).then(|| {
-            let observed = format!("this node has founded a cluster of its own, but {ip} takes it for a member of another one, so it has probably lost its state");
+            let observed = format!("this node created a new cluster, but {ip} knows it as a member of another one, so it has probably lost its state");
             Problem::of_node(Code::SecondCluster, observed).remedy(format!(
-                "restore the state directory, or run `portolan leave --clean` here and `portolan node remove {}` on a signer, and join with a token in place of new_cluster (docs/security.md)",
+                "restore the state directory, or run `portolan leave --clean` here and `portolan node remove {}` on a signer, then join with a token instead of new_cluster (docs/security.md)",
                 self.config.name
             ))
         })
@@ -132,7 +132,7 @@ impl Identities {
             let names = sorted_names(&members.collect::<Vec<_>>()).join(", ");
             let signers = own.roster.signers().into_iter().collect::<Vec<_>>().join(", ");
             (!names.is_empty()).then(|| {
-                let observed = format!("this node and {names} reject some of each other's admissions and removals; the signers here: {signers}");
+                let observed = format!("this node and {names} reject some of each other's admissions and removals; this node's signers: {signers}");
                 Problem::of_node(Code::RostersDiffer, observed).remedy(
                     Remedy::ChooseSigner.text(),
                 )
@@ -203,7 +203,7 @@ fn exclusion(own: &Credentials) -> Option<Problem> {
         return Some(Problem::of_node(Code::NodeRemoved, observed).remedy(remedy));
     }
     (!own.is_member()).then(|| {
-        let observed = "this node's admission is not valid any more: its signer was removed, or another key had its name first";
+        let observed = "this node's admission is no longer valid: its signer was removed, or another key claimed its name first";
         Problem::of_node(Code::AdmissionInvalid, observed).remedy(Remedy::RenewAdmission.text())
     })
 }
@@ -213,19 +213,20 @@ fn problems(own: &Credentials, behind: &[String]) -> Vec<Problem> {
         return vec![problem];
     }
     let moving = (own.stage < Stage::Required).then(|| {
-        let observed = "the move to identities has not ended, so the shared key still counts";
+        let observed =
+            "the move to identities has not finished, so the shared key is still accepted";
         Problem::of_node(Code::IdentityMoveUnfinished, observed).remedy(format!(
-            "start the agents that are away, or remove those nodes; not confirmed: {}",
+            "start the unreachable agents, or remove those nodes; not confirmed: {}",
             behind.join(", ")
         ))
     });
     let partly = own.roster.partly_removed().into_iter().map(|name| {
-        let observed = "only some members refuse it, because the signer of its removal was removed or demoted meanwhile";
+        let observed = "only some members refuse it, because the signer that removed it has since been removed or demoted";
         Problem::new(Code::RemovalIncomplete, Subject::node(&name), observed)
             .remedy(format!("run `portolan node remove {name}` on a signer"))
     });
     let demoted = own.roster.partly_demoted().into_iter().map(|name| {
-        let observed = "it is still a signer for some members, because the signer of its demotion was removed or demoted meanwhile";
+        let observed = "some members still treat it as a signer, because the signer that demoted it has since been removed or demoted";
         Problem::new(Code::RemovalIncomplete, Subject::node(name), observed)
             .remedy(format!("run `portolan node demote {name}` on another signer"))
     });
@@ -247,15 +248,16 @@ fn problems(own: &Credentials, behind: &[String]) -> Vec<Problem> {
 fn limits(roster: &Roster) -> impl Iterator<Item = Problem> {
     let statements = roster.log().len();
     let full = (statements >= MANY_STATEMENTS).then(|| {
-        let observed =
-            format!("it has {statements} of at most {MAX_ADMISSIONS} admissions and removals");
+        let observed = format!(
+            "it has {statements} admissions and removals, and the limit is {MAX_ADMISSIONS}"
+        );
         Problem::new(Code::RosterNearLimit, Subject::cluster("cluster"), observed)
     });
     let signers = roster.members().values().filter_map(|it| Some((roster.chain_of(it)?, &it.name)));
     let long = signers.min().filter(|(chain, _)| *chain >= LONG_CHAIN).map(|(chain, name)| {
-        let observed = format!("{chain} of at most {MAX_CHAIN} signers have each made the next");
+        let observed = format!("the chain of signers, each appointed by the previous one, has {chain} of at most {MAX_CHAIN} links");
         Problem::new(Code::RosterNearLimit, Subject::cluster("cluster"), observed).remedy(format!(
-            "run `portolan identity recover {name}` on {name} and then on every other node, which begins a new chain"
+            "run `portolan identity recover {name}` on {name} and then on every other node to start a new chain"
         ))
     });
     full.into_iter().chain(long)

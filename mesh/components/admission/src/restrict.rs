@@ -25,7 +25,7 @@ impl Identities {
             match own.roster.check_signer(&own.key.public()) {
                 Ok(()) => Ok(roles.is_restricted()),
                 Err(_) => Err(IdentityError::Refused(format!(
-                    "changing the powers of workers needs a manager; {}",
+                    "changing what workers may do needs a manager; {}",
                     roles.remedy()
                 ))),
             }
@@ -61,7 +61,7 @@ impl Identities {
         self.trust.change(|own| {
             if new > own.restriction {
                 own.restriction = new;
-                tracing::info!(is_on = new.is_on, "a signer has set the restriction of workers");
+                tracing::info!(is_on = new.is_on, "a signer changed the worker restriction");
             }
         });
     }
@@ -88,7 +88,7 @@ pub(super) fn forgotten(own: &Credentials, view: &View) -> Option<Problem> {
     let name = ahead.map(|(_, member)| &member.name).min()?;
     let (here, there) = if own.restriction.is_on { ("on", "off") } else { ("off", "on") };
     let observed = format!(
-        "the restriction of workers is {here} here, but {name} says that it was turned {there} later"
+        "the worker restriction is {here} here, but {name} reports that it was later turned {there}"
     );
     Some(Problem::of_node(Code::RestrictionDiffers, observed))
 }

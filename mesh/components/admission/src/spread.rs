@@ -197,9 +197,7 @@ impl Identities {
             });
             own.stage = own.stage.next(&stages.collect::<Vec<_>>());
             if own.stage == Stage::Required {
-                tracing::info!(
-                    "all members have identities; the shared key does not count any more"
-                );
+                tracing::info!("all members have identities; the shared key is no longer accepted");
             }
         });
     }

@@ -90,7 +90,7 @@ pub async fn start(
         if let Err(error) = identities.redeem(token).await {
             tracing::warn!(
                 error = error.describe(),
-                "the new join token is not used; this node keeps its admission"
+                "ignoring the new join token; this node keeps its admission"
             );
         }
     } else if let Some(token) = &token {
@@ -148,10 +148,10 @@ impl Identities {
                     if std::mem::take(&mut is_first) {
                         tracing::warn!(
                             reason,
-                            "the issuer of the join token has not admitted this node yet; trying again"
+                            "the join token's issuer has not admitted this node yet; trying again"
                         );
                     }
-                    waiting("waiting for the issuer of the join token");
+                    waiting("waiting for the join token's issuer");
                     tokio::time::sleep(JOIN_RETRY_DELAY).await;
                 }
                 done => return done,
@@ -206,15 +206,15 @@ pub(super) fn no_answer(at: SocketAddr, error: &StreamError) -> String {
             "its agent has stopped or is still starting".to_owned()
         }
         StreamError::Timeout | StreamError::Io(_) => format!(
-            "check that its machine runs; `tcpdump -ni any port {}` there shows whether this node's packets arrive",
+            "check that its machine is running; `tcpdump -ni any port {}` there shows whether this node's packets arrive",
             at.port()
         ),
-        StreamError::Stalled | StreamError::Busy => "check the load of that machine".to_owned(),
+        StreamError::Stalled | StreamError::Busy => "check the load on that machine".to_owned(),
         StreamError::Decrypt | StreamError::OurKey(_) => {
             format!("{}, and on a Swarm the same key", Remedy::MatchCluster)
         }
         StreamError::Refused => Remedy::LeaveOtherCluster.to_string(),
-        _ => "`portolan identity` shows there whether it is a signer".to_owned(),
+        _ => "run `portolan identity` there to see whether it is a signer".to_owned(),
     };
     format!("{at}: {error}; {remedy}")
 }

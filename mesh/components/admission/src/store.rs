@@ -82,7 +82,7 @@ impl Stored {
             Ok(_) if founds && !path.exists() => "missing",
             _ => return first,
         };
-        let notice = Some(format!("{} was {fault}; its copy took its place", path.display()));
+        let notice = Some(format!("{} was {fault}; using its backup copy instead", path.display()));
         let copy = copy().ok().filter(|copy| copy.credentials.is_some());
         copy.map_or(first, |copy| Ok(Loaded { notice, ..copy }))
     }

@@ -62,7 +62,7 @@ async fn repeat(identities: &Identities, mut docker: watch::Receiver<EngineView>
     let (mut changes, mut refusal) = (identities.trust.changes(), identities.trust.refusal());
     let (code, failure) = match duty {
         Duty::Ask(_) => {
-            (Code::SwarmAdmissionFailed, "no manager has admitted this node as a node of the Swarm")
+            (Code::SwarmAdmissionFailed, "no manager has admitted this node as a Swarm node")
         }
         Duty::Sign => {
             (Code::SwarmRosterFailed, "cannot compare the admitted nodes with the Swarm's")
@@ -175,8 +175,10 @@ impl Identities {
             }
         }
         if reasons.is_empty() {
-            reasons
-                .push(format!("the Swarm's only manager is no signer; {}", Remedy::ReplaceSigners));
+            reasons.push(format!(
+                "the Swarm's only manager is not a signer; {}",
+                Remedy::ReplaceSigners
+            ));
         }
         Err(IdentityError::Later(reasons.join("; ")))
     }
@@ -217,7 +219,7 @@ impl Identities {
                         own.roster.remove(&own.key, name, false, |_| true)?;
                         tracing::info!(
                             node = name,
-                            "removing a node, because the Swarm has removed it"
+                            "removing a node because it was removed from the Swarm"
                         );
                     }
                     Some(role) => set_role(own, name, role)?,

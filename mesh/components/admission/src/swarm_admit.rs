@@ -50,7 +50,10 @@ impl Identities {
             member.is_some_and(|it| it.name != name && it.swarm.as_ref() == Some(&place))
         });
         if is_renamed == Some(true) {
-            tracing::info!(node = name, "removing the key of a renamed node, which gets a new one");
+            tracing::info!(
+                node = name,
+                "removing a renamed node's key; the node will get a new one"
+            );
             self.sign(|own, _| Ok(own.roster.retire(&own.key, key)?)).await?;
             return Err(RosterError::Removed.into());
         }
@@ -91,19 +94,19 @@ impl Identities {
             let other = members.find(|it| it.swarm.as_ref() == Some(&place) && it.key != key);
             let obstacle = match other {
                 Some(_) if Deployment::current() == Deployment::Service => {
-                    Some("has another key, so it has probably lost its volume".to_owned())
+                    Some("has a different key, so it has probably lost its volume".to_owned())
                 }
-                Some(other) => Some(format!("has another key; {}", readmit(&other.name))),
+                Some(other) => Some(format!("has a different key; {}", readmit(&other.name))),
                 None => own.roster.bars(&place).then(|| format!("was removed; {}", readmit(&name))),
             };
             if let Some(obstacle) = obstacle.filter(|_| !own.roster.is_removed(&key)) {
-                return Err(IdentityError::Refused(format!("this node of the Swarm {obstacle}")));
+                return Err(IdentityError::Refused(format!("this Swarm node {obstacle}")));
             }
             // The node is better a member than nothing. Its promotion then fails with the reason.
             let role = own.roster.check_room(&own.key.public(), role).map_or(Role::Member, |()| role);
             let admission = Admission { name: name.clone(), key, role, swarm: Some(place), at_ms: now_ms() };
             own.roster.admit(&own.key, admission)?;
-            tracing::info!(node = name, key = %key.fingerprint(), ?role, "admitting a node, because the Swarm lists it");
+            tracing::info!(node = name, key = %key.fingerprint(), ?role, "admitting a node because the Swarm lists it");
             Ok(())
         })
         .await

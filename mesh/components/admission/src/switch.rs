@@ -90,7 +90,7 @@ async fn collect(
             return Ok(keys);
         }
         if is_final || !matches!(timeout_at(deadline, views.changed()).await, Ok(Ok(()))) {
-            obstacles.push("nothing has changed: the cluster still uses its shared key".to_owned());
+            obstacles.push("nothing was changed: the cluster still uses its shared key".to_owned());
             return Err(IdentityError::Obstacles(obstacles));
         }
     }
@@ -118,28 +118,30 @@ fn offers(
         let state = view.members.get(&node).map_or(MemberState::Down, |member| member.state);
         let obstacle = match notes.get(&node) {
             _ if !state.is_active() => format!(
-                "node {name} is away, and would be locked out; start its agent, or leave it out with --without {name}"
+                "node {name} is unreachable and would be locked out; start its agent, or leave it out with --without {name}"
             ),
             Some(Note::Offer { attempt: theirs, key }) if *theirs == attempt => match key {
                 Some(key) => {
                     offers.keys.insert(name, *key);
                     continue;
                 }
-                None => format!("node {name} cannot save a key; make room in its state directory"),
+                None => {
+                    format!("node {name} cannot save a key; free up space in its state directory")
+                }
             },
             Some(Note::Roster(_)) => {
                 format!(
-                    "node {name} has an identity already; run the command there to see its progress"
+                    "node {name} already has an identity; run the command there to see its progress"
                 )
             }
             // The note may be left from an earlier call.
             Some(Note::Call { .. } | Note::Offer { .. }) => {
-                silent.push(format!("node {name} is busy with the same command; try again"));
+                silent.push(format!("node {name} is already running the same command; try again"));
                 continue;
             }
             None => {
                 silent.push(format!(
-                    "node {name} does not offer a key; `portolan problems` shows whether its agent answers"
+                    "node {name} did not offer a key; `portolan problems` shows whether its agent is reachable"
                 ));
                 continue;
             }

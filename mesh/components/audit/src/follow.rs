@@ -75,7 +75,7 @@ impl Audit {
         let managers = round.managers(&cx, &held);
         if !is_manager && managers.is_empty() {
             let has_swarm = cx.snapshot.roles.workers.values().any(Option::is_some);
-            self.set_failure(has_swarm.then(|| "no manager's agent answers".to_owned()));
+            self.set_failure(has_swarm.then(|| "no manager's agent is reachable".to_owned()));
             publish(&self.summaries, BTreeMap::new());
             return FULL_INTERVAL;
         }

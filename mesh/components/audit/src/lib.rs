@@ -88,9 +88,9 @@ impl Audit {
         .await
         {
             Ok(listed) => {
-                listed.map_err(|error| format!("the engine of {name}: {}", with_causes(&error)))
+                listed.map_err(|error| format!("the engine on {name}: {}", with_causes(&error)))
             }
-            Err(_) => Err(format!("the engine of {name} does not answer in time")),
+            Err(_) => Err(format!("the engine on {name} timed out")),
         }
     }
 
@@ -101,7 +101,7 @@ impl Audit {
         let lowered = verdicts.lowered_weights.values().flatten().filter_map(|(id, weight)| {
             let view = snapshot.tasks.get(id)?;
             let observed = format!(
-                "it counts with the weight {weight}, because no manager can confirm the greater one that the restricted worker {} reports; that may come from its image",
+                "its weight is capped at {weight}, because no manager can confirm the higher weight that restricted worker {} reports; that weight may come from its image",
                 snapshot.node_name(&view.node)
             );
             let subject = base::task_subject(&snapshot, &view.task);
@@ -117,7 +117,7 @@ impl Audit {
         let (_, reason) =
             self.failure.borrow().clone().filter(|(since, _)| since.elapsed() >= REPORT_DELAY)?;
         let observed =
-            format!("the tasks of workers are not checked against the Swarm, because {reason}");
+            format!("workers' tasks are not checked against the Swarm, because {reason}");
         Some(Problem::new(Code::TasksUnchecked, Subject::cluster("cluster"), observed))
     }
 }
@@ -127,7 +127,7 @@ pub fn problems(cx: &Context) -> Vec<Problem> {
     let snapshot = &cx.snapshot;
     let subject = |node: &NodeId| Subject::node(&snapshot.node_name(node));
     let distrusted = snapshot.distrusted.iter().map(|node| {
-        let observed = "it has published a task that the Swarm does not run there; that task gets no clients, and its others only once a manager has confirmed them";
+        let observed = "it published a task that the Swarm does not run there; that task gets no clients, and the node's other tasks get clients only after a manager confirms them";
         Problem::new(Code::WorkerDistrusted, subject(node), observed)
     });
     let old = snapshot
@@ -135,11 +135,11 @@ pub fn problems(cx: &Context) -> Vec<Problem> {
         .iter()
         .filter(|(_, node)| snapshot.roles.is_restricted() && !node.has(Capability::Roles));
     let old = old.map(|(id, node)| {
-        let observed = format!("its agent of version {} does not know that workers are restricted, and believes all of them", node.version);
+        let observed = format!("its agent (version {}) does not know that workers are restricted, and trusts all of them", node.version);
         Problem::new(Code::RestrictionIgnored, subject(id), observed)
     });
     let recovering = (snapshot.is_recovering && !snapshot.has_most_workers()).then(|| {
-        let observed = "it has lost its state, and gets encryption, floating addresses and bans back only once most workers answer";
+        let observed = "it lost its state, and cannot recover encryption, floating addresses and bans until most workers are reachable";
         Problem::of_node(Code::SignerRecovering, observed)
     });
     distrusted.chain(old).chain(recovering).collect()

@@ -20,7 +20,7 @@ where
     T: Clone + Default + Serialize + DeserializeOwned,
 {
     let value: T = read(&path).unwrap_or_else(|error| {
-        tracing::warn!(%error, ?path, "cannot read a cache file, so it starts empty");
+        tracing::warn!(%error, ?path, "cannot read a cache file; starting with an empty cache");
         T::default()
     });
     let (sender, values) = watch::channel(value.clone());

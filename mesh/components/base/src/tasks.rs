@@ -68,8 +68,8 @@ impl Tasks {
         let name = self.names.get(&id).map_or("a part of the agent", |(name, _)| *name);
         self.end().await;
         match result {
-            Ok(()) => anyhow::anyhow!("{name} ended"),
-            Err(error) => error.context(format!("{name} ended")),
+            Ok(()) => anyhow::anyhow!("{name} stopped"),
+            Err(error) => error.context(format!("{name} stopped")),
         }
     }
 
@@ -87,7 +87,7 @@ impl Tasks {
         self.ends.cancel();
         let all = async { while self.running.join_next().await.is_some() {} };
         if tokio::time::timeout(GRACE_PERIOD, all).await.is_err() {
-            tracing::warn!("some parts of the agent did not end in time");
+            tracing::warn!("some parts of the agent did not stop in time");
         }
         self.running.shutdown().await;
     }

@@ -147,7 +147,7 @@ impl Checker {
             if let Err(error) =
                 cache::write(&Outcome::path(&self.inputs.config.state_dir), &outcome)
             {
-                tracing::warn!(%error, "{BOOT_UNIT} did not run at this boot, and that cannot be recorded");
+                tracing::warn!(%error, "{BOOT_UNIT} did not run at this boot, and the agent cannot record that");
             }
         }
     }
@@ -165,7 +165,7 @@ impl Checker {
         };
         let outdated = self.rulesets.outdated(Path::new(root)).into_iter().map(|file| {
             let observed = format!(
-                "{} has chains for the links of Portolan's tasks, so it may fail to load and leave the node without a firewall after a boot",
+                "{} has chains for Portolan's task interfaces, so it may fail to load at boot and leave the node without a firewall",
                 file.display()
             );
             Problem::of_node(Code::SavedRulesetOutdated, observed)
@@ -177,24 +177,24 @@ impl Checker {
         match self.outcome() {
             Some(Outcome { error: Some(error), .. }) => {
                 let observed = format!(
-                    "{BOOT_UNIT} failed at this boot, so some restrictions may not have applied at Docker's ports until the agent ran: {error}"
+                    "{BOOT_UNIT} failed at this boot, so some restrictions may not have been enforced on Docker's ports until the agent started: {error}"
                 );
                 Some(Problem::of_node(Code::BootUnitFailed, observed))
             }
             None if is_restricted && self.inputs.docker.is_some() && !has_unit() => {
                 let remedy = match (has_systemd(), Deployment::current()) {
                     (true, Deployment::Service) => {
-                        "run `portolan swarm install` on a manager, which installs the unit"
+                        "run `portolan swarm install` on a manager to install the unit"
                     }
                     (true, Deployment::Process) => {
                         "install deploy/portolan-boot.service, as the package does (docs/host.md)"
                     }
                     (false, _) => {
-                        "this node has no systemd, so let its init system run `portolan boot STATE_DIRECTORY` before Docker (docs/host.md)"
+                        "this node has no systemd, so have its init system run `portolan boot STATE_DIRECTORY` before Docker (docs/host.md)"
                     }
                 };
                 let observed = format!(
-                    "{BOOT_UNIT} is not installed, so allow lists and bans do not apply at Docker's ports from a boot until the agent runs"
+                    "{BOOT_UNIT} is not installed, so after a boot, allow lists and bans are not enforced on Docker's ports until the agent starts"
                 );
                 Some(Problem::of_node(Code::BootUnitMissing, observed).remedy(remedy))
             }

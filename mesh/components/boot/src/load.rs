@@ -37,7 +37,7 @@ pub fn load(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String>> 
     drop(note(Some("it did not finish".to_owned())));
 
     let mut loaded = if has_agent(state_dir) {
-        Ok("An agent is running, so its restrictions stay as they are".to_owned())
+        Ok("An agent is running, so its restrictions were left unchanged".to_owned())
     } else {
         load_tables(state_dir, boot)
     };
@@ -82,21 +82,23 @@ fn load_tables(state_dir: &Path, boot: Option<u32>) -> Result<String, Vec<String
     errors.extend(bans.failure().map(str::to_owned));
     errors.extend(bans.unreadable_lists().map(|name| {
         format!(
-            "cannot read the block list {name}; the agent fetches it again if another node has it"
+            "cannot read the block list {name}; the agent will fetch it again if another node has it"
         )
     }));
 
     // A saved ruleset brings back tables that are outdated, or that work only with an agent. An overlay still needs its own.
     let has_overlay = Path::new("/proc/sys/net/ipv4/conf").join(VXLAN_LINK).exists();
     if !has_overlay && let Err(error) = remove_own_tables(&kept) {
-        errors.push(format!("cannot remove Portolan's tables of a saved ruleset: {error}"));
+        errors.push(format!(
+            "cannot remove the Portolan tables loaded from a saved ruleset: {error}"
+        ));
     }
 
     if !errors.is_empty() {
         return Err(errors);
     }
     if loaded.is_empty() {
-        return Ok("No port of this node is restricted".to_owned());
+        return Ok("No ports on this node are restricted".to_owned());
     }
     Ok(format!(
         "Restricted Docker's ports with the nftables tables {}. If Portolan was uninstalled, delete these tables and {}",

@@ -108,7 +108,7 @@ impl Clients {
             let networks = networks.filter_map(|it| IpNetwork::new(it.network(), it.prefix()).ok());
             for network in networks.filter(|it| banned.meets(&(*it).into()) && seen.insert(*it)) {
                 all.push(format!(
-                    "this bans hosts in {network}, a network of node {}; spare a load balancer or a monitor there with `portolan ban --exempt`",
+                    "this bans hosts in {network}, one of node {}'s networks; exempt any load balancer or monitor there with `portolan ban --exempt`",
                     node.name
                 ));
             }
@@ -135,7 +135,7 @@ pub(crate) fn check(
 ) -> Result<(), BanRefusal> {
     if request.ranges.is_empty() || request.for_s == Some(0) {
         return Err(BanRefusal::Request(
-            "the ban has no address or no duration; give both".to_owned(),
+            "the ban is missing an address or a duration; specify both".to_owned(),
         ));
     }
     request
@@ -148,13 +148,13 @@ pub(crate) fn check(
         check_form(*range)?;
         let is_within = |all: &Addresses| Addresses::from(*range).less(all).is_empty();
         let fault = if is_within(&spared.own) {
-            "belongs to the cluster itself and cannot be banned; if a log shows it as the client, `portolan status` tells why the port hides its clients' addresses"
+            "belongs to the cluster itself and cannot be banned; if a log shows it as the client, `portolan status` shows why the port hides client addresses"
         } else if is_within(&spared.exemptions) {
-            "is exempt from bans; `portolan bans --exempt` lists the exemptions, and `portolan unban --exempt` ends one"
+            "is exempt from bans; `portolan bans --exempt` lists the exemptions, and `portolan unban --exempt` removes one"
         } else if request.force {
             return Ok(());
         } else if is_within(swarm) {
-            "is in a network of the Swarm, so a log that shows it probably hides the real client; add --force if a client outside has this address"
+            "is in a Swarm network, so a log that shows it probably hides the real client; add --force if an external client has this address"
         } else if is_wider(*range, WIDEST) {
             "is a very wide range; add --force to ban it"
         } else {
@@ -190,7 +190,7 @@ pub(crate) fn add(
         let own = ledger.bans().filter(|(ban, _)| ban.node == node).count();
         if own - entries.len() + ranges.len() > MAX_WORKER_BANS {
             return Err(BanRefusal::Request(roles.refusal(&format!(
-                "keeping more than {MAX_WORKER_BANS} bans of this node in force"
+                "keeping more than {MAX_WORKER_BANS} active bans from this node"
             ))));
         }
     }
@@ -198,7 +198,7 @@ pub(crate) fn add(
     let after = before - entries.len() + ranges.len();
     if after > MAX_BANS.max(before) {
         return Err(BanRefusal::Request(format!(
-            "this would make {after} bans, and a cluster holds {MAX_BANS}; lift some with `portolan unban`, or use a block list: `portolan ban --list`"
+            "this would make {after} bans, and the limit is {MAX_BANS} per cluster; lift some with `portolan unban`, or use a block list: `portolan ban --list`"
         )));
     }
     for range in &ranges {
@@ -231,7 +231,7 @@ pub(crate) fn lift(
         |ban: &Ban| is_lifted(ban) && (ban.node == node || roles.trusts(NodeId::of_name(node)));
     let rows = ledger.rows(now, is_permitted);
     if let Some((other, _)) = ledger.bans().find(|(ban, _)| rows.is_empty() && is_lifted(ban)) {
-        return Err(roles.refusal(&format!("lifting a ban that {} has made", other.node)));
+        return Err(roles.refusal(&format!("lifting a ban made by {}", other.node)));
     }
     let delta = Delta::from(ledger.lift_bans(now, is_permitted));
     ledger.merge(delta.clone(), now);

@@ -10,7 +10,7 @@ const MAX_TEXT: usize = 200;
 pub(crate) fn check_text(text: &str) -> Result<(), String> {
     if text.len() > MAX_TEXT || text.contains(char::is_control) {
         return Err(format!(
-            "the reason or the jail's name is too long or has control characters; write one line of up to {MAX_TEXT} bytes"
+            "the reason or jail name is too long or contains control characters; use one line of up to {MAX_TEXT} bytes"
         ));
     }
     Ok(())
@@ -18,7 +18,7 @@ pub(crate) fn check_text(text: &str) -> Result<(), String> {
 
 pub(crate) fn check_form(range: IpNetwork) -> Result<(), BanRefusal> {
     if range.ip() != range.network() || range.ip() != range.ip().to_canonical() {
-        let fault = "is not a range in its usual form; write its first address, and IPv4 as IPv4";
+        let fault = "is not a range in canonical form; use its first address, and write IPv4 addresses in IPv4 notation";
         return Err(BanRefusal::Range { range, fault });
     }
     Ok(())

@@ -177,7 +177,7 @@ impl Clients {
         let wide = wide.map(|(ban, _)| (format!("ban of {}", ban.range), &ban.node));
         let all = lists.chain(exemptions).chain(wide).filter(|(_, node)| is_worker(node));
         let mut lines: Vec<String> =
-            all.map(|(what, node)| format!("{what}: worker {node} has made it")).collect();
+            all.map(|(what, node)| format!("{what}: made by worker {node}")).collect();
         let mut authors: Vec<&str> = ledger.bans().map(|(ban, _)| ban.node.as_str()).collect();
         authors.sort_unstable();
         let many = authors.chunk_by(|a, b| a == b).filter(|it| it.len() > ledger::MAX_WORKER_BANS);
@@ -186,7 +186,7 @@ impl Clients {
             .filter(|(_, node)| is_worker(node));
         lines.extend(many.map(|(count, node)| {
             format!(
-                "{count} bans: worker {node} has made them, and may keep {}",
+                "{count} bans: made by worker {node}, which may keep {}",
                 ledger::MAX_WORKER_BANS
             )
         }));

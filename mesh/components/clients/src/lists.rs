@@ -214,7 +214,7 @@ impl Clients {
         }
         Err(reason.unwrap_or_else(|| {
             format!(
-                "no member that is up has it; run `portolan ban --list {} -f FILE` again",
+                "no reachable member has it; run `portolan ban --list {} -f FILE` again",
                 version.name
             )
         }))
@@ -235,7 +235,7 @@ impl Clients {
             }
         }
         let content = block_in_place(|| Content::parse(text)).ok().filter(|it| it.hash == wanted);
-        content.map(Some).ok_or_else(|| format!("member {} has sent other entries", member.name))
+        content.map(Some).ok_or_else(|| format!("member {} sent different entries", member.name))
     }
 }
 
@@ -299,9 +299,9 @@ fn file(state_dir: &Path, name: &str) -> io::Result<PathBuf> {
 
 fn lacks(version: &ListVersion, held: &BTreeMap<String, Arc<Content>>, reason: &str) -> String {
     let effect = if held.contains_key(&version.name) {
-        "its earlier version still applies"
+        "its previous version still applies"
     } else {
-        "it does not apply"
+        "it is not enforced"
     };
     format!("cannot fetch the block list {}, so {effect} on this node: {reason}", version.name)
 }

@@ -14,9 +14,9 @@ use crate::{
 
 base::define_metrics! {
     BANS = Gauge "portolan_bans" []
-        "Bans in force that this node knows.";
+        "Active bans known to this node.";
     LIST_ENTRIES = Gauge "portolan_block_list_entries" []
-        "Entries of all block lists that this node knows.";
+        "Entries in all block lists known to this node.";
 }
 
 /// The state of this node's bans.
@@ -78,13 +78,13 @@ impl WorkerStatus {
     fn problems(&self) -> impl Iterator<Item = Problem> {
         let full = (self.bans >= MAX_WORKER_BANS).then(|| {
             let observed = format!(
-                "this node has the {MAX_WORKER_BANS} bans that a restricted worker may have, so its new ones are refused"
+                "this node has reached a restricted worker's limit of {MAX_WORKER_BANS} bans, so its new bans are refused"
             );
             Problem::of_node(Code::BansFull, observed)
         });
         let banned = self.banned_address.map(|address| {
             let observed = format!(
-                "the other nodes ban this node's address {address}, because they spare only {} addresses of a restricted worker",
+                "the other nodes ban this node's address {address}, because they exempt only {} addresses per restricted worker",
                 Node::MAX_WORKER_ADDRESSES
             );
             Problem::of_node(Code::BansDiffer, observed)

@@ -117,21 +117,21 @@ pub(crate) fn prepare(
 ) -> Result<(ListVersion, Content), String> {
     if !is_name(&request.name) {
         return Err(format!(
-            "the list's name is not valid; write up to {MAX_NAME} letters, digits, '.', '_' and '-', and begin with a letter or digit"
+            "invalid list name; use up to {MAX_NAME} letters, digits, '.', '_' and '-', starting with a letter or digit"
         ));
     }
     check_text(&request.reason)?;
     let ranges: BTreeSet<IpNetwork> = request.ranges.iter().copied().collect();
     if ranges.is_empty() {
         return Err(
-            "the list has no address; remove a list with `portolan unban --list`".to_owned()
+            "the list has no addresses; to remove a list, use `portolan unban --list`".to_owned()
         );
     }
     for range in &ranges {
         check_form(*range).map_err(|refusal| refusal.to_string())?;
         if !request.force && has_much_of_the_internet(*range) {
             return Err(format!(
-                "an entry means {range}, which is a large part of the internet; correct it, or add --force"
+                "an entry covers {range}, which is a large part of the internet; correct it, or add --force"
             ));
         }
     }
@@ -142,7 +142,7 @@ pub(crate) fn prepare(
     });
     let size: u64 = sizes.sum();
     if !request.force && size > MAX_LISTED_IPV4 {
-        return Err("the list has more than a quarter of all IPv4 addresses; check its download, or add --force".to_owned());
+        return Err("the list covers more than a quarter of all IPv4 addresses; check the download, or add --force".to_owned());
     }
     let version = ListVersion {
         name: request.name.clone(),
@@ -170,13 +170,13 @@ pub(crate) fn replace_list(
 ) -> Result<Delta, String> {
     if let Some(total) = exceeding_total(ledger, &new) {
         return Err(format!(
-            "the block lists would have {total} entries together, and a cluster holds {MAX_LIST_ENTRIES}, so nothing has changed; shorten this list, or remove another with `portolan unban --list`"
+            "the block lists would have {total} entries in total, and the limit is {MAX_LIST_ENTRIES} per cluster, so nothing was changed; shorten this list, or remove another with `portolan unban --list`"
         ));
     }
     let lists = ledger.lists();
     if !lists.contains_key(new.name.as_str()) && lists.len() >= MAX_LISTS {
         return Err(format!(
-            "a cluster holds {MAX_LISTS} block lists; join some, or remove one with `portolan unban --list`"
+            "a cluster can have at most {MAX_LISTS} block lists; merge some, or remove one with `portolan unban --list`"
         ));
     }
     let ended = ledger.lift_settings(|it| is_list(it, &new.name));
@@ -209,7 +209,7 @@ pub(crate) fn exempt(
     check_text(&request.reason)?;
     let ranges: BTreeSet<IpNetwork> = request.ranges.iter().copied().collect();
     if ranges.is_empty() {
-        return Err("the exemption has no address; give one".to_owned());
+        return Err("the exemption has no address; specify one".to_owned());
     }
     for range in &ranges {
         check_form(*range).map_err(|refusal| refusal.to_string())?;
@@ -220,7 +220,7 @@ pub(crate) fn exempt(
     let total = ledger.exemptions().filter(|it| !ranges.contains(&it.range)).count() + ranges.len();
     if total > MAX_EXEMPTIONS {
         return Err(format!(
-            "this would make {total} exemptions, and a cluster holds {MAX_EXEMPTIONS}; exempt ranges instead of single addresses"
+            "this would make {total} exemptions, and the limit is {MAX_EXEMPTIONS} per cluster; exempt ranges instead of single addresses"
         ));
     }
     let ended = ledger.lift_settings(|it| is_exemption(it, &ranges));

@@ -109,7 +109,7 @@ impl Clients {
             && timeout(limit, self.take_bans(&view, stored_revision)).await.is_err()
         {
             tracing::warn!(
-                "this node may serve without some bans or block lists of the cluster, because no member has sent them in time"
+                "this node may be serving without some of the cluster's bans or block lists, because no member sent them in time"
             );
         }
         self.has_caught_up.send_replace(true);

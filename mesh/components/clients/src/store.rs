@@ -177,7 +177,7 @@ pub(crate) fn load(dir: &Path, ledger: &mut Ledger, now: Clocks) -> Result<(), S
             let kept = fs::rename(&path, dir.join(damaged(name)));
             let kept = kept.map(|()| format!(", and is now {}", damaged(name))).unwrap_or_default();
             format!(
-                "{} could not be read ({error}){kept}, so this node may lack the bans that no other node knows",
+                "{} could not be read ({error}){kept}, so any bans known only to this node may be missing",
                 path.display()
             )
         })

@@ -147,9 +147,9 @@ impl Difference {
 
     const fn fault(&self) -> Option<&'static str> {
         if self.failures >= REPORTED_FAILURES {
-            Some("it has other bans, and does not answer requests to exchange them")
+            Some("its bans differ from this node's, and it does not answer requests to sync them")
         } else if self.repeats >= REPORTED_REPEATS {
-            Some("it still has other bans after several exchanges")
+            Some("its bans still differ from this node's after several syncs")
         } else {
             None
         }

@@ -155,7 +155,7 @@ fn a_full_list_refuses_new_bans_and_renews_old_ones() {
         add(&mut ledger, &ban("192.0.2.2", None, None), ("n1", &Roles::default()), 0)
             .unwrap_err()
             .to_string()
-            .contains("holds 10000")
+            .contains("the limit is 10000")
     );
     add(&mut ledger, &ban("192.0.2.1", Some(5), None), ("n2", &Roles::default()), 0).unwrap();
     assert_eq!((ledger.bans().count(), ledger.next_end()), (10_000, 5000));

@@ -130,9 +130,7 @@ impl Clients {
         let of_relay = later.iter().filter(|listed| listed.flow.plane == PlaneKind::Relay).count();
         let unread = (of_relay.max(later.len() - of_relay) >= limit).then(|| Unanswered {
             node: node.clone(),
-            reason: format!(
-                "member {node}: the clients' bytes are those of only {limit} of its flows"
-            ),
+            reason: format!("member {node}: client byte counts cover only {limit} of its flows"),
         });
         let selected = after
             .planes

@@ -89,18 +89,18 @@ impl Report<'_> {
                     .is_some_and(|it| it.handshake_s.is_some())
             {
                 let port = self.cx.config.data_path_port;
-                problems.push(format!("{name} answers in the tunnel, but its packets of full size do not arrive; `portolan netcheck` tests the MTU, and `tcpdump -ni {TUNNEL_LINK} udp port {port}` shows whether they reach this node"));
+                problems.push(format!("{name} answers in the tunnel, but its full-size packets do not arrive; `portolan netcheck` tests the MTU, and `tcpdump -ni {TUNNEL_LINK} udp port {port}` shows whether they reach this node"));
                 continue;
             }
             let (problem, port) = if is_plain {
                 (
                     format!(
-                        "no plain overlay packet arrives from {name}, as between nodes of which one is behind a home router"
+                        "no unencrypted overlay packets arrive from {name}, which can happen if one node is behind a home router"
                     ),
                     self.cx.config.data_path_port,
                 )
             } else {
-                (format!("no WireGuard packet arrives from {name}"), self.cx.config.wireguard_port)
+                (format!("no WireGuard packets arrive from {name}"), self.cx.config.wireguard_port)
             };
             let remedy = if !self
                 .forwarding
@@ -115,7 +115,7 @@ impl Report<'_> {
                 behind_routers()
             } else {
                 format!(
-                    "no rule of this node closes UDP port {port}; `tcpdump -ni any udp port {port}` on both nodes shows whether the network between them, such as a cloud's, loses the packets"
+                    "no rule on this node blocks UDP port {port}; `tcpdump -ni any udp port {port}` on both nodes shows whether the network between them, such as a cloud network, drops the packets"
                 )
             };
             problems.push(format!("{problem}; {remedy}"));
@@ -152,10 +152,10 @@ impl Report<'_> {
     fn threaded_napi(&self) -> Option<Problem> {
         self.forwarding.status.overlay.encryption.may_stall.then(|| {
             let observed = format!(
-                "the WireGuard link {TUNNEL_LINK} has threaded NAPI, with which Linux before 6.16 can stop receiving from a node for good"
+                "the WireGuard interface {TUNNEL_LINK} uses threaded NAPI, which can make Linux before 6.16 permanently stop receiving from a node"
             );
             Problem::new(Code::TunnelMayStall, "encryption", observed).remedy(format!(
-                "run `echo 0 | sudo tee /sys/class/net/{TUNNEL_LINK}/threaded` on this node, and update its kernel if the warning returns after a boot (docs/encryption.md)"
+                "run `echo 0 | sudo tee /sys/class/net/{TUNNEL_LINK}/threaded` on this node, and update its kernel if the warning returns after a reboot (docs/encryption.md)"
             ))
         })
     }
@@ -192,14 +192,14 @@ impl Report<'_> {
         if self.is_encrypted() {
             let unable = others().filter_map(|(_, node)| exclusion(node));
             let unguarded = self.forwarding.status.overlay.encryption.no_stamps.iter().map(|reason| {
-                let observed = format!("only the packet filter refuses plain packets, and the reload of a firewall may remove it: {reason}");
+                let observed = format!("only the packet filter blocks unencrypted packets, and a firewall reload may remove it: {reason}");
                 Problem::new(Code::EncryptionUnguarded, "encryption", observed)
             });
             return unable.chain(unguarded).collect();
         }
         let asking = self.cx.snapshot.networks.values().filter(|view| view.network.encrypted);
         let asking = asking.map(|view| {
-            let observed = "it asks for encryption, but its packets are not encrypted";
+            let observed = "it requests encryption, but its packets are not encrypted";
             Problem::new(Code::NetworkNotEncrypted, Subject::network(&view.network.name), observed)
                 .remedy(TURN_ON)
         });
@@ -207,7 +207,7 @@ impl Report<'_> {
         let exposed = others().find(|(_, node)| is_exposed || is_public(node.underlay));
         let exposed = exposed.map(|(_, node)| {
             let observed = format!(
-                "the overlay is in clear text between public addresses, such as {} and {} of node {}",
+                "overlay traffic is unencrypted between public addresses, such as {} and {} of node {}",
                 self.cx.config.announced(), node.underlay, node.name
             );
             Problem::new(Code::OverlayExposed, "encryption", observed).remedy(TURN_ON)
@@ -219,8 +219,10 @@ impl Report<'_> {
 /// Describes a node that cannot take part in an encrypted overlay.
 pub fn exclusion(node: &Node) -> Option<Problem> {
     node.encryption.filter(|own| own.key.is_none())?;
-    let observed =
-        format!("node {} is cut off from the overlay, because it has no WireGuard link", node.name);
+    let observed = format!(
+        "node {} is cut off from the overlay, because it has no WireGuard interface",
+        node.name
+    );
     Some(
         Problem::new(Code::EncryptionExcludesNode, "encryption", observed)
             .remedy("run `portolan status` there"),
@@ -240,7 +242,7 @@ pub(super) fn is_public(ip: IpAddr) -> bool {
 
 fn behind_routers() -> String {
     format!(
-        "if both nodes are behind routers, they have no path to each other: forward this node's ports on its router, and {}",
+        "if both nodes are behind routers, they cannot reach each other: forward this node's ports on its router, and {}",
         Remedy::SetPublicAddress
     )
 }
@@ -270,7 +272,7 @@ mod tests {
         for is_plain in [false, true] {
             let (problems, is_closed) = trial_problems(&firewall, is_plain);
             assert!(!is_closed && !problems[0].contains("firewall"), "{problems:?}");
-            assert!(problems[0].contains("no rule of this node closes UDP port"), "{problems:?}");
+            assert!(problems[0].contains("no rule on this node blocks UDP port"), "{problems:?}");
         }
         let rules =
             "*filter\n:INPUT ACCEPT [0:0]\n-A INPUT -p udp -m udp --dport 7949 -j DROP\nCOMMIT\n";

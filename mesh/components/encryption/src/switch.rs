@@ -24,7 +24,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(25);
 const UNDO_TIMEOUT: Duration = Duration::from_secs(3);
 /// The refusal of a command whose setting is no longer the latest.
 const OVERTAKEN: &str =
-    "another command has switched encryption meanwhile; see `portolan encryption`";
+    "another command switched encryption in the meantime; see `portolan encryption`";
 /// The number of problems that a refusal lists.
 const LISTED: usize = 20;
 
@@ -112,7 +112,7 @@ async fn turn_off(cluster: &impl Cluster, force: bool) -> Result<(), SwitchError
     if !force && setting.stage.encrypts() && !snapshot.away.is_empty() {
         let away = snapshot.away.values().map(|node| {
             format!(
-                "node {}: its agent is away, and its tasks would be cut off until it is back; start it, or add --force",
+                "node {}: its agent is unreachable, and its tasks would be cut off until it is back; start it, or add --force",
                 node.name
             )
         });
@@ -126,7 +126,7 @@ async fn turn_off(cluster: &impl Cluster, force: bool) -> Result<(), SwitchError
             let back = opening.closed_again();
             cluster.advance(back).await?;
             confirmed(cluster, back.at(Stage::On), CONFIRM_TIMEOUT).await?;
-            obstacles.push("--force turns encryption off nevertheless".to_owned());
+            obstacles.push("--force turns encryption off anyway".to_owned());
             return Err(unchanged(obstacles));
         }
     }
@@ -161,10 +161,9 @@ async fn run_trial(cluster: &impl Cluster, setting: Setting, is_hurried: bool) -
 /// Names the nodes because of which no trial can begin.
 fn absentees(cluster: &impl Cluster) -> Obstacles {
     let (snapshot, view) = (cluster.inputs().snapshot(), cluster.inputs().view());
-    let away = snapshot
-        .away
-        .values()
-        .map(|node| format!("node {}: its agent is away; start it, or remove the node", node.name));
+    let away = snapshot.away.values().map(|node| {
+        format!("node {}: its agent is unreachable; start it, or remove the node", node.name)
+    });
     let members = view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
     let starting = members.filter(|(id, _)| snapshot.node(id).is_none());
     let starting = starting

@@ -63,7 +63,7 @@ impl Encryption {
             let answer = match view.members.get(id) {
                 _ if *id == view.me => Ok(self.take_part(setting).await),
                 Some(member) => self.peers.ask(member, &TrialRequest { setting }).await,
-                None => Err("it is no member any more; try again".to_owned()),
+                None => Err("it is no longer a member; try again".to_owned()),
             };
             (node.name.clone(), answer.unwrap_or_else(Outcome::preparing))
         }))

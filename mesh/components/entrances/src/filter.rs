@@ -112,7 +112,7 @@ impl Filter {
         let state = match self.table.replace(&(rules.script() + &rules.reassigned)) {
             Ok(()) => self.table.failure().map_or(FilterState::Current, FilterState::Failed),
             Err(error) => FilterState::Failed(format!(
-                "cannot apply the restrictions of services to the ports that Docker serves, so these may be open to all clients: {error}"
+                "cannot apply service restrictions to the ports that Docker serves, so they may be open to all clients: {error}"
             )),
         };
         if let FilterState::Failed(reason) = &state

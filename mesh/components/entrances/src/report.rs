@@ -58,7 +58,7 @@ impl Report<'_> {
                 let Verdict::NotEnforced(reason) = self.judge(entrance, restriction) else {
                     continue;
                 };
-                let effect = format!("`{}` may not hold", restriction.name());
+                let effect = format!("`{}` may not be enforced", restriction.name());
                 match restriction {
                     // The manual says that limits end with the fast path.
                     Restriction::Limits if entrance.role == Role::Fallback => {}
@@ -72,7 +72,7 @@ impl Report<'_> {
             }
             if entrance.owner.is_unknown && self.forwarding.cx.snapshot.synced {
                 let reason = "this node has not got the service from a manager's agent";
-                let effect = "restrictions in `deploy.labels` would not hold";
+                let effect = "restrictions in `deploy.labels` would not be enforced";
                 note(Code::RestrictionNotEnforced, effect.to_owned(), reason.to_owned());
             }
             if let Some(reason) = self.lacks_required_address(entrance) {
@@ -81,7 +81,7 @@ impl Report<'_> {
             }
         }
         let found = found.into_iter().map(|((code, owner, effect, reason), ports)| {
-            Problem::new(code, owner, format!("{effect} at {}: {reason}", ports.summary()))
+            Problem::new(code, owner, format!("{effect} on {}: {reason}", ports.summary()))
         });
         let failure = match &self.status.filter {
             FilterState::Failed(reason) => Some(Problem::of_node(Code::NetfilterFailed, reason)),
@@ -208,9 +208,9 @@ impl Report<'_> {
             self.status.on_host_network.iter().map(|it| it.subject(&cx.snapshot)).collect();
         let on_host = owners.into_iter().map(|owner| {
             let observed =
-                "its restrictions do not hold at the ports that it opens on the host's network";
+                "its restrictions are not enforced on the ports it opens on the host network";
             problem(owner, observed.to_owned())
-                .remedy("give it a network of its own, or close these ports in the node's firewall")
+                .remedy("give it its own network, or close these ports in the node's firewall")
         });
         let mut all: Vec<Problem> = on_host.collect();
 
@@ -221,16 +221,17 @@ impl Report<'_> {
                 (false, false) => "its restrictions",
                 (false, true) => "bans and its restrictions",
             };
-            let observed = format!("{what} may not hold at its port {ports}: {UNKNOWN_BINDING}");
+            let observed =
+                format!("{what} may not be enforced on its port {ports}: {UNKNOWN_BINDING}");
             all.push(problem(owner.subject(&cx.snapshot), observed).remedy(
-                "restrict that port in Docker's chain DOCKER-USER, or in a firewall before the node",
+                "restrict that port in Docker's DOCKER-USER chain, or in a firewall in front of the node",
             ));
         }
 
         let node = self.forwarding.status.overlay.node_network.as_ref();
         let has_containers = node.is_some_and(|it| !it.containers.is_empty());
         if self.bans.has_bans && has_containers && cx.docker.is_none() {
-            let observed = "bans miss the clients that docker-proxy carries, such as IPv6 clients, because the agent follows no engine";
+            let observed = "bans are not enforced for clients that docker-proxy carries, such as IPv6 clients, because the agent is not watching a container engine";
             all.push(
                 problem(Problem::THIS_NODE.into(), observed.to_owned())
                     .remedy("set `docker` in the agent's configuration"),
@@ -240,9 +241,9 @@ impl Report<'_> {
         let views = cx.snapshot.services.values().chain(cx.snapshot.unserved_services.values());
         let mut restricted = views.filter(|it| !it.service.restrictions().is_none());
         if self.status.is_pending && restricted.any(|it| it.service.is_of_swarm()) {
-            let observed = "the agent is still starting, so the services' restrictions may not hold at the ports that Docker serves";
+            let observed = "the agent is still starting, so service restrictions may not be enforced on the ports that Docker serves";
             all.push(problem(Problem::THIS_NODE.into(), observed.to_owned()).remedy(
-                "if this lasts, check that Docker and `nft list tables` answer on this node",
+                "if this persists, check that Docker and `nft list tables` respond on this node",
             ));
         }
         all

@@ -285,7 +285,8 @@ fn a_binding_that_no_filter_covers_is_reported() {
     node.sandboxes[0].bindings.unknown = vec!["5000/sctp".to_owned()];
     let problems = node.problems(Code::RestrictionNotEnforced);
     assert!(
-        problems[0].starts_with("service db: its restrictions may not hold at its port 5000/sctp")
+        problems[0]
+            .starts_with("service db: its restrictions may not be enforced on its port 5000/sctp")
     );
     let client = node.report(|report| report.client(STRANGER.parse().unwrap(), Vec::new()));
     assert!(client.not_enforced[0].starts_with("port 5000/sctp of service db: allow not enforced"));
@@ -302,7 +303,7 @@ fn a_restriction_that_does_not_hold_is_reported() {
     assert_eq!(node.problems(Code::RestrictionNotEnforced), [""; 0]);
 
     node.filter = FilterState::Failed("no nft".to_owned());
-    let problem = "service db: `allow` may not hold at *:5432/tcp: no nft";
+    let problem = "service db: `allow` may not be enforced on *:5432/tcp: no nft";
     assert_eq!(node.problems(Code::RestrictionNotEnforced), [problem]);
     let client = node.report(|it| it.client(STRANGER.parse().unwrap(), Vec::new()));
     assert_eq!((client.closed.len(), client.not_enforced.len()), (0, 1));

@@ -66,7 +66,7 @@ pub(crate) fn judge(
         match filter {
         FilterState::Current => Verdict::Enforced(PACKET_FILTER),
         FilterState::Inherited => Verdict::NotEnforced(
-            "the agent has not heard from the cluster yet, so the packet filter is still that of the last agent".to_owned(),
+            "the agent has not heard from the cluster yet, so the previous agent's packet filter is still in place".to_owned(),
         ),
         FilterState::Failed(reason) => Verdict::NotEnforced(reason.clone()),
     }
@@ -77,7 +77,7 @@ pub(crate) fn judge(
             None => Verdict::Enforced(if carrier.is_plane() { name } else { PACKET_FILTER }),
         },
         _ if carrier.is_plane() => Verdict::Enforced(name),
-        Restriction::Limits => Verdict::NotEnforced(format!("{name} applies no limits")),
+        Restriction::Limits => Verdict::NotEnforced(format!("{name} does not enforce limits")),
         Restriction::ClientAddress if !carrier.hides_clients() => Verdict::Enforced(name),
         Restriction::Allow | Restriction::ClientAddress => by_filter(),
     }

@@ -28,8 +28,9 @@ pub async fn check(
     let all: BTreeSet<IpAddr> =
         snapshot.floating().map(|(ip, ..)| ip).chain(wanted.keys().copied()).collect();
     if all.len() > MAX_ADDRESSES {
-        let error =
-            format!("a cluster can have {MAX_ADDRESSES} floating addresses; remove others first");
+        let error = format!(
+            "a cluster can have at most {MAX_ADDRESSES} floating addresses; remove others first"
+        );
         return vec![error];
     }
     let mut errors = Vec::new();

@@ -62,7 +62,7 @@ impl Runs {
     pub(super) fn advance(&mut self, config: &Arc<Config>, ip: IpAddr, now: Instant) {
         if let Some(Some(result)) = self.running.join_next().now_or_never() {
             let result = result.unwrap_or_else(|error| Err(error.to_string()));
-            self.problem = result.err().map(|error| format!("address_command fails: {error}"));
+            self.problem = result.err().map(|error| format!("address_command failed: {error}"));
             if let Some(problem) = &self.problem {
                 tracing::warn!(address = %ip, "{problem}; trying again");
                 self.due = Some(
@@ -84,7 +84,7 @@ impl Runs {
             self.running.spawn(async move {
                 let result = timeout(RUN_TIMEOUT, run(&program, ip, &node)).await;
                 let result = result
-                    .map_err(|_| format!("it has not ended within {} s", RUN_TIMEOUT.as_secs()))?;
+                    .map_err(|_| format!("it did not finish within {} s", RUN_TIMEOUT.as_secs()))?;
                 result.map_err(|error| error.to_string())
             });
         }

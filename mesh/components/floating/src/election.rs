@@ -160,7 +160,7 @@ impl Election {
             (at.station.map(|it| (it.mac, it.link)).unzip(), at.lacks_route);
         let stranger = self.watch.answerer().filter(|mac| at.member_with(*mac).is_none());
         let intruder = self.intruder.map(|(mac, _)| {
-            format!("the machine {mac} has it too, and gets some of its clients; take it from that machine, and out of the range of your DHCP server")
+            format!("the machine {mac} also has this address and gets some of its clients; remove it from that machine and from your DHCP server's range")
         });
         AddressPart {
             candidate: at.fitness.map(|fitness| Candidate {
@@ -422,7 +422,9 @@ impl Situation<'_> {
 
 /// Returns the problem of an address that another machine has.
 pub(crate) fn answered_by(mac: MacAddress) -> String {
-    format!("the machine {mac} answers for it; choose a free address, or take it from that machine")
+    format!(
+        "the machine {mac} answers for it; choose a free address, or remove it from that machine"
+    )
 }
 
 #[cfg(test)]

@@ -127,7 +127,7 @@ impl Holding {
         let mut decision = self.election.step(&situation, asker);
         if let Some(Claim { reason, from, .. }) = &decision.part.claim {
             if is_new {
-                tracing::info!(address = %ip, reason, from, "this node takes the floating address");
+                tracing::info!(address = %ip, reason, from, "this node is taking the floating address");
             }
             if let Err(error) = self.renew(leases, (ip, place.link), round.now, round.renews) {
                 let error = with_causes(&error);
@@ -147,7 +147,7 @@ impl Holding {
         }
         self.had_route |= !place.lacks_route;
         let lost_route = (self.had_route && place.lacks_route).then(|| {
-            "it has lost its default route, and answers only clients nearby; restore the route"
+            "it lost its default route and can answer only nearby clients; restore the route"
                 .to_owned()
         });
         let problem = decision.part.problem.or(self.runs.problem()).or(lost_route);
@@ -207,10 +207,10 @@ impl Holding {
         self.runs.cancel(Instant::now());
         let Some(_) = self.lease.take() else { return };
         match leases.release(ip) {
-            Ok(()) => tracing::info!(address = %ip, "this node gives up the floating address"),
+            Ok(()) => tracing::info!(address = %ip, "this node is releasing the floating address"),
             Err(error) => tracing::warn!(
                 error = with_causes(&error),
-                "the address stays until its lease ends"
+                "the address will remain until its lease expires"
             ),
         }
     }

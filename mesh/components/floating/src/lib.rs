@@ -194,7 +194,7 @@ impl Elector {
             // The agent may have given up waiting.
             drop(end.send(result));
         });
-        Ok(ended.await.context("its thread has crashed")??)
+        Ok(ended.await.context("its thread crashed")??)
     }
 
     async fn follow(
@@ -318,7 +318,7 @@ impl Elector {
             if let Err(error) = self.leases.read() {
                 tracing::warn!(
                     error = with_causes(&error),
-                    "floating addresses follow the links as they were"
+                    "cannot read the interfaces; floating addresses use their last known state"
                 );
             }
         } else {

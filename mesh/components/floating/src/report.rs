@@ -97,7 +97,7 @@ impl Report<'_> {
             let there = self.cx.snapshot.node_name(there);
             let uncordon = if is_cordoned { format!("uncordon {there}, ") } else { String::new() };
             Some(format!(
-                "port {} of service {} is dead there, because it is in host mode and the holder {} has no task of it, as {there} has; {uncordon}run the service on every candidate, publish it in ingress mode, or give it an address of its own and make this one exclusive",
+                "port {} of service {} is unreachable there, because it is a host-mode port and the holder {} runs none of the service's tasks, while {there} does; {uncordon}run the service on every candidate, publish it in ingress mode, or give it its own address and make this one exclusive",
                 ports.join(", "),
                 service.name,
                 self.cx.snapshot.node_name(&holder),
@@ -113,13 +113,13 @@ impl Report<'_> {
             "drain" => format!("{from} was drained or cordoned"),
             "stop" => format!("{from} was stopped"),
             "not_ready" => format!("{from} was not ready"),
-            "no_task" => format!("{from} had no task for a port in host mode"),
+            "no_task" => format!("{from} had no task for a host-mode port"),
             "no_route" => format!("{from} had no default route"),
             "excluded" => format!("{from} was no longer allowed to hold it"),
             "link" => format!("{from} lost its link"),
-            "silent" => format!("the agent of {from} stopped answering"),
+            "silent" => format!("the agent on {from} stopped answering"),
             "unanswered" => format!("{from} did not answer on the address's link"),
-            "command" => format!("the command of {from} failed"),
+            "command" => format!("the command on {from} failed"),
             other => other.to_owned(),
         };
         let now = self.cx.now.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -141,19 +141,19 @@ pub(crate) fn no_candidate(options: &AddressOptions) -> String {
     };
     if let Some(link) = &options.link {
         return format!(
-            "{nodes} has a working link {link} and the settings for mode {}; check the name with `ip link` (docs/addresses.md)",
+            "{nodes} has a working interface {link} and the settings for mode {}; check the name with `ip link` (docs/addresses.md)",
             options.mode
         );
     }
     match options.mode {
         AddressMode::Arp => format!(
-            "{nodes} has a working link in its subnet; choose a free address of the nodes' subnet, name the link with --link or address_link, or choose the mode command or routed (docs/addresses.md)"
+            "{nodes} has a working interface in its subnet; choose a free address in the nodes' subnet, name the interface with --link or address_link, or use the command or routed mode (docs/addresses.md)"
         ),
         AddressMode::Command => format!(
             "{nodes} has an address_command; add one to the nodes' configuration (docs/addresses.md)"
         ),
         AddressMode::Routed => format!(
-            "{nodes} runs an agent that knows floating addresses; check the names with `portolan nodes`"
+            "{nodes} runs an agent that supports floating addresses; check the names with `portolan nodes`"
         ),
     }
 }

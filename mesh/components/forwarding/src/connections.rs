@@ -44,10 +44,10 @@ impl<'a> LostTasks<'a> {
                     Ok(0) => {}
                     Ok(connections) => tracing::info!(
                         connections,
-                        "aborted connections to the tasks of a node that is down or has rebooted"
+                        "aborted connections to tasks on a node that is down or has rebooted"
                     ),
                     Err(error) if netns.is_none() => {
-                        tracing::warn!(%error, "cannot abort the connections of this node's processes to a node that is down; the kernel needs CONFIG_INET_DIAG_DESTROY");
+                        tracing::warn!(%error, "cannot abort local processes' connections to a node that is down; the kernel needs CONFIG_INET_DIAG_DESTROY");
                     }
                     // The task may have ended.
                     Err(error) => tracing::debug!(%error, "cannot abort the connections of a task"),

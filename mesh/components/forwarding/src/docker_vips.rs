@@ -55,7 +55,7 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The wait before another attempt to load the programs after the kernel has refused them.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-const NO_CGROUP: &str = "no cgroup2 is mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
+const NO_CGROUP: &str = "cgroup2 is not mounted: mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified";
 
 /// The status of Docker's virtual addresses on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

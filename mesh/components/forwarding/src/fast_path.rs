@@ -255,7 +255,7 @@ impl FastPath {
                 && let Err(error) = plane.take_over()
             {
                 let error = with_causes(&error);
-                tracing::warn!(error, "cannot take over from the programs of another build");
+                tracing::warn!(error, "cannot take over from another build's programs");
                 self.flaw.get_or_insert(error);
             }
         }
@@ -342,7 +342,7 @@ impl FastPath {
         {
             tracing::warn!(
                 error = with_causes(&error),
-                "held clients may have to wait for their own next SYN"
+                "held clients may have to wait until they retransmit their SYN"
             );
         }
     }
@@ -397,7 +397,7 @@ impl FastPath {
                 Some(reason.clone())
             }
             State::Waiting { .. } => {
-                Some("waiting for the node's links, addresses and routes".to_owned())
+                Some("waiting for the node's interfaces, addresses and routes".to_owned())
             }
             State::Serving { .. } => None,
         };
@@ -467,7 +467,7 @@ impl FastPath {
         };
         let opened = thread
             .join()
-            .unwrap_or_else(|_| Err("the thread that loads the programs has crashed".to_owned()));
+            .unwrap_or_else(|_| Err("the thread that loads the programs crashed".to_owned()));
         self.state = match opened {
             Ok(opened) => {
                 self.flaw = opened.flaw;
@@ -477,7 +477,7 @@ impl FastPath {
                 if before.as_ref() != Some(&reason) {
                     tracing::warn!(
                         reason,
-                        "the fast path cannot work on this node; the relay serves instead"
+                        "the fast path cannot run on this node; using the relay instead"
                     );
                 }
                 State::Absent {
@@ -497,10 +497,10 @@ impl FastPath {
                 failed == FAILURES_UNTIL_UNRELIABLE || !self.errors.contains(*error)
             };
             for error in errors.iter().filter(is_new) {
-                tracing::warn!(error, "part of the fast path cannot be set up; trying again");
+                tracing::warn!(error, "cannot set up part of the fast path; trying again");
             }
         } else if failed == 0 && self.failed_looks >= FAILURES_UNTIL_UNRELIABLE {
-            tracing::info!("the fast path is complete again");
+            tracing::info!("the fast path is fully set up again");
         }
         self.failed_looks = failed;
         self.errors = errors;
@@ -536,7 +536,7 @@ impl FastPath {
         }
         self.direct = now;
         self.undelivered = (lost * 2 > all).then(|| {
-            "direct_server_return does not work: the network drops replies that leave from the task's node, which delays each connection; turn it off on this node".to_owned()
+            "direct_server_return does not work: the network drops replies sent from the task's node, which delays each connection; turn it off on this node".to_owned()
         });
     }
 
@@ -569,12 +569,12 @@ fn open(options: &OpenOptions, underlay: IpAddr) -> Result<Opened, String> {
     match plane.predecessor() {
         Predecessor::None => {}
         Predecessor::Inherited(from) => {
-            tracing::info!(from = %from.display(), "the fast path continues the flows of another build");
+            tracing::info!(from = %from.display(), "the fast path took over another build's flows");
         }
         Predecessor::TooDifferent(reason) => {
             tracing::warn!(
                 reason,
-                "the flows of another build end, because its maps differ too much"
+                "dropping another build's flows, because its maps are incompatible"
             );
         }
     }

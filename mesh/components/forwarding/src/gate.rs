@@ -217,12 +217,12 @@ impl Gate {
                 && ranges.iter().any(|range| range.contains(to.ip()))
         };
         if let Err(error) = forget_unanswered_flows(is_lost) {
-            tracing::warn!(%error, "clients that were just connecting through the gate get no answer");
+            tracing::warn!(%error, "clients that were in the middle of connecting through the gate will get no answer");
         }
         if let Some(Err(error)) =
             planes.fast_path_mut().map(|plane| plane.forget_gated_syns(is_lost))
         {
-            tracing::warn!(%error, "clients that are held behind the gate may miss a new allow list");
+            tracing::warn!(%error, "a new allow list may not apply to clients held behind the gate");
         }
     }
 
@@ -236,7 +236,7 @@ impl Gate {
             tracker.translate(flow.protocol, flow.client, flow.dialled, flow.behind.ip())
         });
         let untracked = done.err().map(|error| {
-            format!("new rules of the firewall do not reach some open connections, which cannot take the gate: {error}; check that the kernel has the module nf_conntrack_netlink, or restart the service's tasks")
+            format!("new firewall rules do not apply to some open connections, which cannot be moved to the gate: {error}; check that the kernel has the module nf_conntrack_netlink, or restart the service's tasks")
         });
         has_flows && std::mem::replace(&mut self.untracked, untracked) != self.untracked
     }

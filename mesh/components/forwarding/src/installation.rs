@@ -64,7 +64,7 @@ pub fn release_ports(config: &Config) -> Result<(), String> {
     gate::end_lease()?;
     match portolan_ebpf::pins::end_lease(&config.bpf_dir) {
         Ok(true) => Ok(()),
-        Ok(false) => Err("the fast path is of another version".to_owned()),
+        Ok(false) => Err("the fast path belongs to a different version".to_owned()),
         Err(error) => Err(with_causes(&error)),
     }
 }

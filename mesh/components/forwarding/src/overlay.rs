@@ -273,7 +273,7 @@ impl OverlayHandle {
     }
 }
 
-const ENDED: &str = "the overlay's thread has ended";
+const ENDED: &str = "the overlay thread has stopped";
 
 struct Worker {
     overlay: Overlay,
@@ -312,7 +312,7 @@ impl Worker {
                 self.observe();
                 if self.overlay.needs_repair() {
                     tracing::warn!(
-                        "another program has changed the overlay's links or addresses; restoring them; make that program ignore links whose names begin with pt"
+                        "another program changed the overlay's interfaces or addresses; restoring them; make that program ignore interfaces whose names start with pt"
                     );
                     self.reconcile();
                 }
@@ -499,6 +499,6 @@ fn log_changes(before: &[OverlayFailure], now: &[OverlayFailure]) {
     for problem in
         before.iter().filter(|problem| !now.contains(problem)).map(OverlayFailure::problem)
     {
-        tracing::info!("solved: {problem}");
+        tracing::info!("resolved: {problem}");
     }
 }

@@ -39,7 +39,7 @@ impl Overload {
             let observed = format!("{frontend} {FLOODED}");
             Problem::new(Code::PortFlooded, Subject::service(name), observed)
         });
-        let full = "the fast path's table of established flows was nearly full in the last minute, and further connections may break";
+        let full = "the fast path's table of established flows was nearly full in the last minute, and additional connections may break";
         flooded.chain(self.is_table_full.then(|| Problem::of_node(Code::FlowTableFull, full)))
     }
 }

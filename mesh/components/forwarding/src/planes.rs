@@ -205,12 +205,12 @@ impl PlaneHandle {
 
     /// Waits until both planes refuse the new flows of banned clients, and returns the failure otherwise.
     pub async fn confirm_bans(&self) -> Result<(), String> {
-        self.mailbox.ask(Request::ConfirmBans).await.ok_or("the planes' thread has ended")?
+        self.mailbox.ask(Request::ConfirmBans).await.ok_or("the forwarding thread has stopped")?
     }
 
     /// Returns the recent clients of both planes.
     pub async fn clients(&self) -> Result<Vec<ClientStats>, String> {
-        self.mailbox.ask(Request::Clients).await.ok_or("the planes' thread has ended")?
+        self.mailbox.ask(Request::Clients).await.ok_or("the forwarding thread has stopped")?
     }
 
     /// Returns the planes' live flows.
@@ -234,7 +234,7 @@ impl PlaneHandle {
     /// Removes the fast path for good.
     pub async fn take_down(&self) -> Result<(), String> {
         let answer = self.mailbox.ask(Request::TakeDown).await;
-        answer.unwrap_or_else(|| Err("the planes' thread has ended".to_owned()))
+        answer.unwrap_or_else(|| Err("the forwarding thread has stopped".to_owned()))
     }
 
     /// Returns a receiver of the planes' status, which is `None` until they have a snapshot.
@@ -260,7 +260,7 @@ pub(crate) async fn follow_overlay(
         tokio::select! {
             () = ends.cancelled() => return Ok(()),
             changed = overlay_status.changed() => {
-                changed.map_err(|_| anyhow::anyhow!("the overlay's thread has ended"))?;
+                changed.map_err(|_| anyhow::anyhow!("the overlay thread has stopped"))?;
                 let now = overlay_status.borrow_and_update().node_network.clone();
                 if now != node_network {
                     node_network = now;
@@ -268,7 +268,7 @@ pub(crate) async fn follow_overlay(
                 }
             }
             changed = status.changed() => {
-                changed.map_err(|_| anyhow::anyhow!("the planes' thread has ended"))?;
+                changed.map_err(|_| anyhow::anyhow!("the forwarding thread has stopped"))?;
                 let now = status.borrow_and_update().as_ref().is_some_and(|now| now.fast.is_complete);
                 if now != is_complete {
                     is_complete = now;

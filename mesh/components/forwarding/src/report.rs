@@ -73,9 +73,7 @@ impl Report<'_> {
             VipsStatus::Lost(reason) => Some(Problem::new(
                 Code::DockerNamesUnserved,
                 "docker",
-                format!(
-                    "containers on this node cannot reach services of the Swarm by name: {reason}"
-                ),
+                format!("containers on this node cannot reach Swarm services by name: {reason}"),
             )),
             VipsStatus::Failed(reason)
                 if self
@@ -86,18 +84,18 @@ impl Report<'_> {
                     .any(|it| it.service.lists_callers() && !it.service.docker_vips.is_empty()) =>
             {
                 let observed = format!(
-                    "services with `from` refuse the containers of this node, because IPVS replaces their addresses, and Portolan cannot bypass it: {reason}"
+                    "services with `from` refuse this node's containers, because IPVS replaces their addresses and Portolan cannot bypass it: {reason}"
                 );
                 Some(
                     Problem::new(Code::DockerNamesUnserved, "docker", observed)
-                        .remedy("remove that cause, or give those services `endpoint_mode: dnsrr`"),
+                        .remedy("fix the cause, or give those services `endpoint_mode: dnsrr`"),
                 )
             }
             VipsStatus::Failed(reason) => Some(Problem::new(
                 Code::DockerVipsLeftToIpvs,
                 "docker",
                 format!(
-                    "IPVS serves the virtual addresses, although docker_vips is always: {reason}"
+                    "IPVS serves the virtual addresses, although docker_vips is set to always: {reason}"
                 ),
             )),
             VipsStatus::Unused
@@ -105,7 +103,7 @@ impl Report<'_> {
             | VipsStatus::Served
             | VipsStatus::Beside { .. } => self.status.udp_failure.as_ref().map(|reason| {
                 let observed = format!(
-                    "connected UDP sockets may keep sending to tasks that have ended: {reason}"
+                    "connected UDP sockets may keep sending to tasks that have exited: {reason}"
                 );
                 Problem::new(Code::UdpSocketsNotMoved, "docker", observed)
             }),
@@ -117,12 +115,9 @@ impl Report<'_> {
             return None;
         };
         let observed = format!(
-            "the agent cannot read the IPVS table of a network, so services that set `from` may get connections at stopping tasks, and IPVS serves the network's other services: {reason}"
+            "the agent cannot read a network's IPVS table, so stopping tasks of services that set `from` may still get connections, and IPVS serves the network's other services: {reason}"
         );
-        Some(
-            Problem::new(Code::DockerVipsLeftToIpvs, "docker", observed)
-                .remedy("remove that cause"),
-        )
+        Some(Problem::new(Code::DockerVipsLeftToIpvs, "docker", observed).remedy("fix the cause"))
     }
 
     /// Returns all frontends of this node, in order.
@@ -202,7 +197,7 @@ impl Report<'_> {
             PlaneChoice::Auto | PlaneChoice::Relay => "works on this node",
         };
         let chosen = match &fast.sockets {
-            Some(why) => format!("{chosen}; the relay serves the processes of this node: {why}"),
+            Some(why) => format!("{chosen}; the relay serves this node's own processes: {why}"),
             None => chosen.to_owned(),
         };
         let ebpf = PlaneRow {
@@ -258,7 +253,7 @@ impl Report<'_> {
                 && let Some(reason) = reason
             {
                 let observed =
-                    format!("asks for the plane ebpf, but the relay serves it: {reason}");
+                    format!("requests the ebpf plane, but the relay serves it: {reason}");
                 let frontend = spec.frontend.to_string();
                 problems.push(of_frontends(
                     Code::PortNotOnFastPath,

@@ -50,7 +50,7 @@ pub(crate) async fn follow(
     });
 
     if let Some(result) = ends.run_until_cancelled(ended).await {
-        result.context("its thread has crashed")??;
+        result.context("its thread crashed")??;
     }
     ends.cancelled().await;
     Ok(())

@@ -56,14 +56,14 @@ pub enum Untraceable {
     Busy(TraceClient),
     /// The fast path does not serve, for this reason.
     #[error(
-        "the fast path does not serve on this node: {0}; the relay serves all flows, see `portolan flows`"
+        "the fast path is not serving on this node: {0}; the relay serves all connections, see `portolan flows`"
     )]
     NoFastPath(String),
     /// The kernel has refused.
     #[error("cannot trace the fast path")]
     Failed(#[source] EbpfError),
     /// The runtime has refused.
-    #[error("cannot wait for events of the fast path")]
+    #[error("cannot wait for fast-path events")]
     Wait(#[source] io::Error),
 }
 
@@ -141,7 +141,7 @@ impl Listener {
                 }
                 let tracer = self.tracer.get_mut();
                 if let Err(error) = tracer.keep() {
-                    tracing::warn!(%error, "a trace has failed");
+                    tracing::warn!(%error, "a trace failed");
                     return None;
                 }
                 events(tracer)

@@ -109,7 +109,7 @@ fn address_move(before: &Snapshot, after: &Snapshot, ip: IpAddr, now: u64) -> Op
 
     let holder = after.node_name(&node);
     let from = claim.from.as_ref().map(|it| format!(" from {it}")).unwrap_or_default();
-    let text = format!("has moved{from} to {holder}; the reason is `{}`", claim.reason);
+    let text = format!("moved{from} to {holder}; reason: `{}`", claim.reason);
     let names = [ip.to_string(), holder].into_iter().chain(claim.from.clone());
     let names = names.chain(view.services.iter().cloned()).collect();
     let time_ms = if was_known { now } else { claim.since_ms };
@@ -133,8 +133,7 @@ fn task(
         [old, new] if old == new => return None,
         [None, _] => (Kind::TaskStarted, {
             let ready = if serves { ", and gets connections" } else { "" };
-            let verb =
-                if facts.is_old(&task.id, now) { "was found running" } else { "has started" };
+            let verb = if facts.is_old(&task.id, now) { "was found running" } else { "started" };
             format!("{verb}{}{ready}", detail(" with the image ", facts.image(&task.id)))
         }),
         [old, None] => {
@@ -144,7 +143,7 @@ fn task(
                 Some(0) => Some(TaskExit::Completed),
                 code => code.map(|_| TaskExit::Failed),
             };
-            let verb = if was_stopped { "was stopped" } else { "has ended" };
+            let verb = if was_stopped { "was stopped" } else { "exited" };
             (Kind::TaskEnded, format!("{verb}{}", detail(": ", facts.exit(&task.id))))
         }
         [_, Some(TaskState::Healthy)] => {
@@ -172,7 +171,7 @@ fn nodes(before: &Snapshot, after: &Snapshot, now: u64) -> Vec<Event> {
         |snapshot: &Snapshot, id: &NodeId| *id != snapshot.me && snapshot.node(id).is_none();
     let gone = before.all_nodes().filter(|(id, _)| is_new(after, id));
     let mut all: Vec<Event> = gone
-        .map(|(_, it)| Kind::NodeLeft.of_node(&it.name, "has left the cluster".to_owned(), now))
+        .map(|(_, it)| Kind::NodeLeft.of_node(&it.name, "left the cluster".to_owned(), now))
         .collect();
     if before.roles.is_restricted() != after.roles.is_restricted() {
         let text = if after.roles.is_restricted() {
@@ -190,7 +189,7 @@ fn nodes(before: &Snapshot, after: &Snapshot, now: u64) -> Vec<Event> {
     for (id, new) in after.all_nodes() {
         let Some(old) = before.node(id) else {
             all.extend(is_new(before, id).then(|| {
-                Kind::NodeJoined.of_node(&new.name, "has joined the cluster".to_owned(), now)
+                Kind::NodeJoined.of_node(&new.name, "joined the cluster".to_owned(), now)
             }));
             continue;
         };
@@ -321,8 +320,8 @@ mod tests {
             [
                 "restricts its workers",
                 "is cordoned",
-                "has changed its hold to 0.005 s; has got an allow list, so its ports are closed to other clients",
-                "task web.1 on n1 has ended: exit code 3"
+                "changed its hold to 0.005 s; now has an allow list, so its ports are closed to other clients",
+                "task web.1 on n1 exited: exit code 3"
             ]
         );
     }

@@ -30,7 +30,7 @@ pub(crate) fn change(old: &Service, new: &Service) -> Option<String> {
             ("ports" | "docker_ports", _) => ports(old, new),
             ("allow", _) => allow_list(old, new),
             ("canary", Some(canary)) => {
-                format!("has changed its share of {} to {}%", canary.of, canary.share)
+                format!("changed its share of {} to {}%", canary.of, canary.share)
             }
             _ => option(key, new, is.get(key), was.get(key).is_none_or(Value::is_null)),
         })
@@ -52,14 +52,11 @@ fn ports(old: &Service, new: &Service) -> String {
     match (only_in(new, old).as_str(), only_in(old, new).as_str()) {
         ("", "") => {
             let ports: Vec<String> = all_ports(new).take(8).map(ToString::to_string).collect();
-            format!(
-                "has changed the mode, address or target of its ports, now {}",
-                ports.join(", ")
-            )
+            format!("changed the mode, address or target of its ports, now {}", ports.join(", "))
         }
-        (opened, "") => format!("has opened {opened}"),
+        (opened, "") => format!("opened {opened}"),
         ("", closed) => format!("no longer publishes {closed}"),
-        (opened, closed) => format!("has opened {opened}, and no longer publishes {closed}"),
+        (opened, closed) => format!("opened {opened} and no longer publishes {closed}"),
     }
 }
 
@@ -72,10 +69,10 @@ fn allow_list(old: &Service, new: &Service) -> String {
     } else if new.allow == Restrictions::nobody() {
         "has an allow list that lets no client in".to_owned()
     } else if old.allow.is_empty() {
-        "has got an allow list, so its ports are closed to other clients".to_owned()
+        "now has an allow list, so its ports are closed to other clients".to_owned()
     } else {
         format!(
-            "has changed its allow list: {} added, {} removed",
+            "changed its allow list: {} added, {} removed",
             only_in(new, old),
             only_in(old, new)
         )
@@ -98,7 +95,7 @@ fn option(key: &str, new: &Service, value: Option<&Value>, was_unset: bool) -> S
     let value = match (name, value) {
         ("ipv6", _) if new.ipv6 || new.refuses_ipv6 => new.ipv6.to_string(),
         ("udp_idle_timeout", _) => match new.udp_timeout() {
-            UdpTimeout::Default => return format!("has removed its {name}"),
+            UdpTimeout::Default => return format!("removed its {name}"),
             UdpTimeout::Fixed(ms) => format!("{} s", f64::from(ms) / 1000.0),
         },
         ("proxy_protocol", _) if new.proxy_every_datagram => "v2-every-datagram".to_owned(),
@@ -106,17 +103,17 @@ fn option(key: &str, new: &Service, value: Option<&Value>, was_unset: bool) -> S
             serde_json::json!(new.proxy_protocol).as_str().unwrap_or_default().to_owned()
         }
         (_, None | Some(Value::Null | Value::Bool(false))) => {
-            return format!("has removed its {name}");
+            return format!("removed its {name}");
         }
         ("client_address", _) => "required".to_owned(),
         ("limits", _) => new.limits.to_string(),
         (_, Some(Value::Bool(true))) => "true".to_owned(),
         (_, Some(Value::String(word))) => word.clone(),
         (_, Some(Value::Number(ms))) => format!("{} s", ms.as_f64().unwrap_or_default() / 1000.0),
-        _ if was_unset => return format!("has added its {name}"),
-        _ => return format!("has changed its {name}"),
+        _ if was_unset => return format!("added its {name}"),
+        _ => return format!("changed its {name}"),
     };
-    format!("has changed its {name} to {value}")
+    format!("changed its {name} to {value}")
 }
 
 #[cfg(test)]
@@ -132,17 +129,9 @@ mod tests {
         let ports = vec![PublishedPort::new(8080, 80, Protocol::Tcp)];
         for (new, there, back) in [
             (Service { allow, ..plain() }, "closed to other clients", "open to all clients"),
-            (Service { ports, ..plain() }, "has opened 8080/tcp", "no longer publishes 8080/tcp"),
-            (
-                Service { hold_ms: Some(1500), ..plain() },
-                "its hold to 1.5 s",
-                "has removed its hold",
-            ),
-            (
-                Service { refuses_ipv6: true, ..plain() },
-                "its ipv6 to false",
-                "has removed its ipv6",
-            ),
+            (Service { ports, ..plain() }, "opened 8080/tcp", "no longer publishes 8080/tcp"),
+            (Service { hold_ms: Some(1500), ..plain() }, "its hold to 1.5 s", "removed its hold"),
+            (Service { refuses_ipv6: true, ..plain() }, "its ipv6 to false", "removed its ipv6"),
         ] {
             assert!(change(&plain(), &new).unwrap().ends_with(there), "{there}");
             assert!(change(&new, &plain()).unwrap().ends_with(back), "{back}");
@@ -153,6 +142,6 @@ mod tests {
     fn an_option_with_two_fields_is_named_once() {
         let old = Service { ipv6: true, ..Service::new("web".parse().unwrap()) };
         let new = Service { ipv6: false, refuses_ipv6: true, ..old.clone() };
-        assert_eq!(change(&old, &new).unwrap(), "has changed its ipv6 to false");
+        assert_eq!(change(&old, &new).unwrap(), "changed its ipv6 to false");
     }
 }

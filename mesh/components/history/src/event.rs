@@ -4,8 +4,7 @@ use portolan_api::Event;
 use portolan_model::ServiceView;
 
 /// The words that replace the duration of something whose end the node may have missed.
-pub(crate) const UNWATCHED: &str =
-    "perhaps since earlier: this node was without an agent meanwhile";
+pub(crate) const UNWATCHED: &str = "possibly earlier: this node had no agent for part of that time";
 
 /// The most ports by which an event can be found.
 const MAX_PORTS: usize = 16;

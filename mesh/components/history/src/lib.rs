@@ -113,14 +113,12 @@ impl History {
         if was_killed {
             let cause =
                 if has_booted { "its machine went down" } else { "it crashed or was killed" };
-            let text = format!("its agent ended within a minute after this time: {cause}");
+            let text = format!("its agent stopped within a minute after this time: {cause}");
             history.add(&mut history.state(), vec![Kind::AgentLost.of_node(node, text, alive_ms)]);
         }
-        let boot = if has_booted { " after a boot of the machine" } else { "" };
-        history.record(
-            Kind::AgentStarted,
-            format!("its agent has started{boot}, with version {version}"),
-        );
+        let boot = if has_booted { " after a reboot" } else { "" };
+        history
+            .record(Kind::AgentStarted, format!("its agent started{boot}, with version {version}"));
         history
     }
 
@@ -232,7 +230,7 @@ impl History {
         let node = &self.inputs.config.name;
         let read = timeout(READ_TIMEOUT, self.store.read(filter.clone(), MAX_ANSWER + 1)).await;
         let (mut events, mut gap) =
-            read.unwrap_or_else(|_| (Vec::new(), Some("its disk does not answer".to_owned())));
+            read.unwrap_or_else(|_| (Vec::new(), Some("its disk is not responding".to_owned())));
         {
             let state = self.state();
             let unsaved: Vec<Event> = state
@@ -255,7 +253,7 @@ impl History {
         if events.len() > MAX_ANSWER {
             events.drain(..events.len() - MAX_ANSWER);
             gap = Some(format!(
-                "only its last {MAX_ANSWER} events are shown; name a service, or an earlier end with --until"
+                "only its last {MAX_ANSWER} events are shown; name a service, or set an earlier end time with --until"
             ));
         }
         for event in &mut events {

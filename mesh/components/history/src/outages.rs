@@ -209,7 +209,7 @@ impl Outages {
             let is_known = self.0.get(id).is_some_and(|it| it.ended_ms.is_none());
             let is_down = state(first, id).is_some_and(ServiceState::is_down);
             if !is_known && is_down && has_ports(first, id) {
-                let text = "has no healthy task when the agent starts".to_owned();
+                let text = "had no healthy task when the agent started".to_owned();
                 let began = Kind::OutageBegan.of_service(view, text, now);
                 let outage = Outage { is_tentative: true, is_adopted: true, ..Outage::new(began) };
                 events.extend(self.0.insert(id.clone(), outage).and_then(|it| it.toll()));
@@ -325,9 +325,9 @@ impl Outage {
 
     fn toll(&self) -> Option<Event> {
         let text = if self.is_tentative {
-            "clients while it had no healthy task after the agent's start"
+            "clients while it had no healthy task after the agent started"
         } else if self.is_unpublished {
-            "clients until its ports were closed, without those refused since"
+            "clients until its ports were closed, not counting those refused since"
         } else if self.ended_ms.is_some() {
             "clients during that outage"
         } else {
@@ -369,11 +369,11 @@ fn loss(before: &Snapshot, after: &Snapshot, view: &ServiceView, now: u64) -> Ev
     let ids: BTreeSet<NodeId> = tasks.map(|task| task.node).collect();
     let nodes: Vec<String> = ids.iter().take(MAX_NODES).map(|id| after.describe_node(id)).collect();
     let detail = match after.service_state(view) {
-        ServiceState::PortClosed | ServiceState::NeverListened => ": it does not listen",
+        ServiceState::PortClosed | ServiceState::NeverListened => ": it is not listening",
         _ => "",
     };
     let ports = if ports.is_empty() { ports } else { format!(" for {ports}") };
-    let text = format!("has lost its last healthy task{ports}, on {}{detail}", nodes.join(", "));
+    let text = format!("lost its last healthy task{ports}, on {}{detail}", nodes.join(", "));
     let mut event = Kind::OutageBegan.of_service(view, text, now);
     let mut last = after.tasks_behind(view).filter(|task| ids.contains(&task.node));
     let has_lost_node = last.any(|task| task.standing != Standing::Normal)

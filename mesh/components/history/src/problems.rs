@@ -42,14 +42,14 @@ impl Open {
         let (text, lasted_ms) = if self.is_of_manager && !is_manager {
             (
                 format!(
-                    "this node is no longer a manager, and cannot tell whether {code} has ended"
+                    "this node is no longer a manager, and cannot tell whether {code} has cleared"
                 ),
                 None,
             )
         } else if self.is_unwatched {
             (format!("{code} is gone, {}", event::UNWATCHED), None)
         } else {
-            (format!("{code} has ended"), Some(time_ms.saturating_sub(self.began.time_ms)))
+            (format!("{code} cleared"), Some(time_ms.saturating_sub(self.began.time_ms)))
         };
         Event { time_ms, code: Kind::ProblemEnded.code(), text, lasted_ms, ..self.began.clone() }
     }
@@ -156,7 +156,7 @@ mod tests {
             lines,
             [
                 (12, "error service_out_of_rotation: it is ill".to_owned()),
-                (30, "service_out_of_rotation has ended after 18 s".to_owned())
+                (30, "service_out_of_rotation cleared after 18 s".to_owned())
             ]
         );
         assert_eq!(events[1].names, ["web", "8080/tcp", "9090/udp"]);
@@ -167,9 +167,9 @@ mod tests {
         let snapshot = portolan_fixtures::context().snapshot;
         let problem = [Problem::new(Code::ServiceTasksFail, Subject::service("web"), "they exit")];
         for (has_gap, stays_manager, end) in [
-            (false, true, "has ended after 20 s"),
+            (false, true, "cleared after 20 s"),
             (true, true, event::UNWATCHED),
-            (false, false, "cannot tell whether service_tasks_fail has ended"),
+            (false, false, "cannot tell whether service_tasks_fail has cleared"),
         ] {
             let mut open = OpenProblems::default();
             for now in [0, 10_000] {

@@ -69,7 +69,7 @@ impl Store {
     pub(crate) fn save(&self, events: Vec<Event>, checkpoint: &impl Serialize) {
         lock(&self.shared).checkpoint = serde_json::to_vec(checkpoint).ok();
         if let Err(mpsc::TrySendError::Full(_)) = self.jobs.try_send(Job::Save(events)) {
-            lock(&self.shared).error = Some("the disk does not answer".to_owned());
+            lock(&self.shared).error = Some("the disk is not responding".to_owned());
         }
     }
 
@@ -78,7 +78,7 @@ impl Store {
         let (reply, answer) = oneshot::channel();
         drop(self.jobs.try_send(Job::Read(filter, most, reply)));
         answer.await.unwrap_or_else(|_| {
-            (Vec::new(), Some("it cannot read its stored events now".to_owned()))
+            (Vec::new(), Some("it cannot read its stored events right now".to_owned()))
         })
     }
 
@@ -224,7 +224,7 @@ fn read(folder: &Path, filter: &EventFilter, most: usize) -> Read {
     (
         events.into(),
         gap.or_else(|| {
-            (damaged > 0).then(|| format!("its stored events are damaged in {damaged} places"))
+            (damaged > 0).then(|| format!("its stored events are corrupt in {damaged} places"))
         }),
     )
 }

@@ -9,7 +9,7 @@ pub fn diagnose(kind: FailureKind) -> Option<(&'static str, &'static str)> {
     Some(match kind {
         FailureKind::Unreachable => return None,
         FailureKind::NoListener => (
-            "its machine refuses connections to the port of gossip, so its agent has stopped or is still starting",
+            "its machine refuses connections to the gossip port, so its agent has stopped or is still starting",
             Remedy::StartPeerAgent.text(),
         ),
         FailureKind::Slow => (
@@ -17,7 +17,7 @@ pub fn diagnose(kind: FailureKind) -> Option<(&'static str, &'static str)> {
             "check the load and the free memory of that machine",
         ),
         FailureKind::Closed => (
-            "its agent closes the connection without an answer, as one of another cluster or version does",
+            "its agent closes the connection without answering, as an agent from another cluster or version would",
             "that agent's log says why",
         ),
         FailureKind::OtherKey => (
@@ -29,7 +29,7 @@ pub fn diagnose(kind: FailureKind) -> Option<(&'static str, &'static str)> {
             ("its agent does not accept this node as a member", Remedy::CompareIdentities.text())
         }
         FailureKind::NotAdmitted => {
-            ("its agent has no admission to this cluster", Remedy::AdmitPeer.text())
+            ("its agent has not been admitted to this cluster", Remedy::AdmitPeer.text())
         }
     })
 }
@@ -42,16 +42,16 @@ pub(crate) fn no_answer(port: u16, error: &StreamError, is_heard: bool) -> Strin
             return "its agent does not understand the request; install the same version on both nodes".to_owned();
         }
         (_, Some((seen, remedy))) => return format!("{seen}; {remedy}"),
-        (StreamError::Io(error), None) => format!("TCP port {port} cannot be reached ({error})"),
+        (StreamError::Io(error), None) => format!("TCP port {port} is unreachable ({error})"),
         (_, None) => format!("TCP port {port} does not answer"),
     };
     if is_heard {
         format!(
-            "{seen}, although its gossip arrives over UDP; let the port through its firewall, and through the cloud's if there is one (docs/host.md)"
+            "{seen}, although its gossip arrives over UDP; open the port in its firewall, and in the cloud firewall if there is one (docs/host.md)"
         )
     } else {
         format!(
-            "{seen}; check that its machine runs; `tcpdump -ni any port {port}` there shows whether this node's packets arrive"
+            "{seen}; check that its machine is running; `tcpdump -ni any port {port}` there shows whether this node's packets arrive"
         )
     }
 }

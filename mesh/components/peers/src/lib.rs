@@ -69,7 +69,7 @@ impl Peers {
         if answer.sender.is_some_and(|sender| sender != NodeId::of_name(&member.name)) {
             let (name, ip) = (&member.name, member.addr.ip());
             return Err(format!(
-                "member {name} ({ip}): another member answers at this address; check `portolan nodes`"
+                "member {name} ({ip}): a different member answers at this address; check `portolan nodes`"
             ));
         }
         Ok(response)
@@ -113,7 +113,7 @@ impl Peers {
             }
             Err(_) => {
                 return Err(failure(format!(
-                    "no answer within {:?}; check the load of both machines",
+                    "no answer within {:?}; check the load on both machines",
                     R::TIMEOUT
                 )));
             }

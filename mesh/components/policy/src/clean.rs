@@ -40,7 +40,7 @@ pub fn clean(config: &Config, known: BTreeSet<PathBuf>) -> Result<(), String> {
 /// Returns a place in which a table may remain.
 pub fn clean_engine(socket: &Path) -> Result<(), String> {
     let failed = |error: &dyn std::error::Error| {
-        format!("cannot list the containers, to remove their rules: {}", with_causes(error))
+        format!("cannot list containers to remove their rules: {}", with_causes(error))
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -111,10 +111,10 @@ impl Enforcer {
                 Ok(connections) => tracing::info!(
                     container,
                     connections,
-                    "aborted forbidden connections from before the container's rules"
+                    "aborted forbidden connections that predate the container's rules"
                 ),
                 Err(error) => {
-                    tracing::warn!(container, %error, "forbidden connections from before the container's rules may stay open");
+                    tracing::warn!(container, %error, "forbidden connections that predate the container's rules may stay open");
                 }
             }
         }

@@ -47,7 +47,7 @@ impl<'a> Calls<'a> {
         let parse = |text: &str| text.parse::<Rule>().map_err(|error| format!("'{text}': {error}"));
         let (from, Rule { peer: to, ports }) = (parse(from)?.peer, parse(to)?);
         if ports.first != ports.last {
-            return Err("the destination needs one port; write it as in db:5432".to_owned());
+            return Err("the destination needs a single port, as in db:5432".to_owned());
         }
         let is_dialled = |it: &&Workload| {
             it.place.is_none() && it.addresses.iter().any(|(_, ip)| to == Peer::Range((*ip).into()))
@@ -132,7 +132,7 @@ impl<'a> Calls<'a> {
                 verdict.allowed &= allows;
                 if !allows && owner.place.is_none() {
                     // The tasks of a node whose agent has left go on, with the filters that they had.
-                    filter = Err("no agent reports a task of it".to_owned());
+                    filter = Err("no agent reports any of its tasks".to_owned());
                 }
                 is_surely_refused |= !allows && filter.is_ok();
                 if let Err(why) = filter {
@@ -292,12 +292,10 @@ impl<'a> Calls<'a> {
         let has = match (&rule, allows) {
             (Some(rule), true) => format!("has {rule}"),
             (Some(rule @ Rule { peer: Peer::Internet, .. }), false) => {
-                format!(
-                    "has {rule}, which includes only the ports 80 and 443 of the cluster's nodes"
-                )
+                format!("has {rule}, which includes only ports 80 and 443 on the cluster's nodes")
             }
             (Some(rule), false) => {
-                format!("has {rule}, but its packet filter has no address of {}", other.name())
+                format!("has {rule}, but its packet filter has no address for {}", other.name())
             }
             (None, true) if is_free => "leaves DNS and published ports open".to_owned(),
             (None, true) => {
@@ -328,7 +326,7 @@ impl<'a> Calls<'a> {
         for port in
             filter.iter().flat_map(|it| &it.published).filter(|_| !passes && side == Side::From)
         {
-            reasons.push(format!("the published port {port}/{} leads there too, and `from` does not limit its clients; unpublish it, or close it with `allow` or the firewall", self.port.0));
+            reasons.push(format!("the published port {port}/{} also reaches it, and `from` does not limit that port's clients; unpublish it, or close it with `allow` or the firewall", self.port.0));
         }
         passes
     }
@@ -366,7 +364,7 @@ impl<'a> Calls<'a> {
         {
             verdict.allowed = false;
             verdict.reasons.push(format!(
-                "Docker's balancer hides {} on {}, so only calls to tasks.{} pass",
+                "Docker's load balancer hides {} on {}, so only calls to tasks.{} get through",
                 from.name(),
                 self.snapshot.node_name(&node),
                 to.name()

@@ -74,8 +74,8 @@ pub(crate) fn of_sandbox(
             Duration::ZERO,
         ),
         Some(why) if filter.is_some_and(Filter::exists) => (
-            problem(Code::RulesOutdated, &format!("it keeps its earlier rules: {why}"))
-                .remedy("remove the cause, or restart the container"),
+            problem(Code::RulesOutdated, &format!("it keeps its previous rules: {why}"))
+                .remedy("fix the cause, or restart the container"),
             Duration::ZERO,
         ),
         _ if filter.is_some_and(|it| {
@@ -85,26 +85,26 @@ pub(crate) fn of_sandbox(
             (
                 problem(
                     Code::RulesOutdated,
-                    "its packet filter keeps old addresses and refuses new callers, because this node lacks the records of its service or its cluster",
+                    "its packet filter keeps old addresses and refuses new callers, because this node is missing records for its service or its cluster",
                 ),
                 START_TIMEOUT,
             )
         }
         Some(why) if filter.is_some_and(|it| it.installed == Installed::Unknown) => (
-            problem(Code::RulesOutdated, &format!("it may have earlier rules: {why}"))
-                .remedy("remove the cause, or restart the container"),
+            problem(Code::RulesOutdated, &format!("it may still have its previous rules: {why}"))
+                .remedy("fix the cause, or restart the container"),
             START_TIMEOUT,
         ),
         _ if state.is_unknown => (
             problem(
                 Code::RulesUnknown,
-                "no manager has told this node of its service, so rules in the service's labels are not enforced",
+                "no manager has told this node about its service, so rules in the service's labels are not enforced",
             ),
             DECLARATION_TIMEOUT,
         ),
         _ if state.is_behind_ipvs => {
-            let observed = "`from` refuses all calls by name, because Portolan does not serve its service now, and IPVS hides the callers";
-            let remedy = "start an agent on a manager, and fix the service's other problems; meanwhile callers can dial `tasks.NAME`";
+            let observed = "`from` refuses all calls by name, because Portolan is not currently serving its service, and IPVS hides the callers";
+            let remedy = "start an agent on a manager, and fix the service's other problems; in the meantime, callers can connect to `tasks.NAME`";
             (problem(Code::RulesMissCallers, observed).remedy(remedy), START_TIMEOUT)
         }
         _ if is_remembered && state.rules.is_some() => (
@@ -138,7 +138,7 @@ pub(crate) fn of_names(
                 let problem = problem(
                     Code::RuleMatchesNobody,
                     format!(
-                        "`{key}` has {name}, but this node has seen no service or container of that name"
+                        "`{key}` has {name}, but this node has seen no service or container with that name"
                     ),
                 );
                 found.push(match similar(directory, project, &name) {
@@ -151,7 +151,7 @@ pub(crate) fn of_names(
                 let observed = format!(
                     "`{key}` cannot match {name}, which has no IP address of its own (host network?)"
                 );
-                found.push(problem(Code::RulesMissCallers, observed).remedy("put both on one network, or write an address of the node instead: in `from`, the gateway address of the bridge, such as that of docker_gwbridge"));
+                found.push(problem(Code::RulesMissCallers, observed).remedy("put both on the same network, or use one of the node's addresses instead: in `from`, the gateway address of the bridge, such as docker_gwbridge"));
             }
         }
     }

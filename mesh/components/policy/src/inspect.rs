@@ -131,7 +131,7 @@ impl FiltersRequest {
                 FilterState::Allows { from, to }
             }
             Ok(_) => {
-                FilterState::Unknown("it has the packet filter of an earlier agent".to_owned())
+                FilterState::Unknown("it still has a previous agent's packet filter".to_owned())
             }
         };
         let published =

@@ -122,7 +122,7 @@ impl Policy {
 
         let (done, stepped) = oneshot::channel();
         if self.steps.send(done).await.is_err() || stepped.await.is_err() {
-            return Err(failed("the agent is ending"));
+            return Err(failed("the agent is shutting down"));
         }
         let status = Arc::clone(&self.status.borrow());
         let enforcement = status.sandboxes.get(&sandbox).ok_or(NetnsError::Ended)?;
@@ -177,7 +177,7 @@ impl Policy {
         {
             verdict.unknown = true;
             verdict.reasons.push(format!(
-                "no agent answers on {unattended}, where further tasks may run without these rules"
+                "no agent answers on {unattended}, where other tasks may be running without these rules"
             ));
         }
         Ok(verdicts)
@@ -207,7 +207,7 @@ impl Policy {
         match view.members.get(&node).filter(|_| snapshot.nodes.contains_key(&node)) {
             _ if node == snapshot.me => Ok(self.inspect(request, serves_vips)),
             Some(member) => self.peers.ask(member, request).await,
-            None => Err(format!("the agent of {} is away", snapshot.node_name(&node))),
+            None => Err(format!("the agent on {} is unreachable", snapshot.node_name(&node))),
         }
     }
 }

@@ -51,7 +51,7 @@ pub fn problems(
         problems.extend(hidden_callers(snapshot, status));
     }
     problems.extend(refusing_unknown.iter().map(|name| {
-        let observed = "its rules have refused an address that no agent reports: Docker's balancer, or a container on a node without a current agent";
+        let observed = "its rules refused an address that no agent reports: Docker's load balancer, or a container on a node without a current agent";
         Problem::new(Code::RulesMissCallers, Subject::service(name), observed)
     }));
     problems
@@ -71,7 +71,7 @@ fn hidden_callers(snapshot: &Snapshot, status: &Status) -> Vec<Problem> {
             let (id, node) = caller.place.as_ref()?;
             let name = format!("{} on {}", caller.name(), snapshot.node_name(node));
             if caller.has_own_kernel {
-                Some(format!("{name} with a kernel of its own"))
+                Some(format!("{name} with its own kernel"))
             } else {
                 status
                     .routers
@@ -81,12 +81,13 @@ fn hidden_callers(snapshot: &Snapshot, status: &Status) -> Vec<Problem> {
         });
         let hidden: Vec<String> = hidden.collect::<BTreeSet<_>>().into_iter().collect();
         let observed = format!(
-            "a balancer hides these callers, so its rules refuse them: {}",
+            "a load balancer hides these callers, so its rules refuse them: {}",
             hidden.join(", ")
         );
         (!hidden.is_empty()).then(|| {
-            Problem::new(Code::RulesMissCallers, Subject::service(service.name()), observed)
-                .remedy("let them dial `tasks.NAME`, or give the service `endpoint_mode: dnsrr`")
+            Problem::new(Code::RulesMissCallers, Subject::service(service.name()), observed).remedy(
+                "have them connect to `tasks.NAME`, or give the service `endpoint_mode: dnsrr`",
+            )
         })
     });
     problems.collect()

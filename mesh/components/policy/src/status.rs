@@ -35,7 +35,7 @@ pub(crate) struct Enforcement {
 /// The reason why a sandbox has no [`Filter`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Obstacle {
-    #[error("its runtime has a kernel of its own")]
+    #[error("its runtime has its own kernel")]
     OwnKernel,
     #[error(transparent)]
     Netns(sandboxes::NetnsError),

@@ -24,7 +24,7 @@ fn add_vip(service: &mut Service) {
 fn a_change_that_fails_is_reported_and_tried_until_it_works() {
     for (from, words, allowed) in [
         (Some("admin"), "its rules are not enforced", &["admin"][..]),
-        (None, "it keeps its earlier rules", &CALLERS),
+        (None, "it keeps its previous rules", &CALLERS),
     ] {
         let mut world = World::new();
         world.kernel.write_fault = Some(no_memory());
@@ -108,7 +108,7 @@ fn a_container_that_cannot_have_a_filter_is_reported() {
     let mut world = World::new();
     world.tasks.get_mut("db").unwrap().record.as_mut().unwrap().has_own_kernel = true;
     world.step();
-    assert!(world.problems().ends_with("a kernel of its own"));
+    assert!(world.problems().ends_with("its own kernel"));
     for error in [NetnsError::HostNetwork, no_memory()] {
         world.tasks.get_mut("db").unwrap().netns = Err(error.clone());
         world.step();
@@ -227,7 +227,7 @@ fn allowed_callers_that_cannot_be_served_are_named() {
     world.callers.get_mut("admin").unwrap().has_own_kernel = true;
     world.change("db", add_vip);
     assert!(
-        world.problems().contains("admin on n3 with a kernel")
+        world.problems().contains("admin on n3 with its own kernel")
             && !world.explain("admin", "db").allowed
     );
 

@@ -265,7 +265,7 @@ mod tests {
         for _ in 0..3 {
             answer("HTTP/1.1 500 No\r\n\r\n").await;
         }
-        assert!(news.recv().await.unwrap().1.unwrap_err().ends_with("got status 500"));
+        assert!(news.recv().await.unwrap().1.unwrap_err().ends_with("returned status 500"));
         assert_eq!(asked, 8);
     }
 

@@ -78,7 +78,7 @@ impl Probes {
         let (sender, arrivals) = watch::channel(Arrivals::default());
         let (greetings, greeted) = mpsc::channel(64);
         let task = reach::follow(inputs.clone(), overlay.status(), sender, greeted, tasks.ends());
-        tasks.add("the reachability test of the overlay", task);
+        tasks.add("the overlay reachability test", task);
 
         let (sender, silence) = watch::channel(Silence::default());
         let task = liveness::follow(inputs.clone(), plane.unanswered(), sender, tasks.ends());
@@ -110,7 +110,7 @@ impl Probes {
         if inputs.config.port_tests {
             let task =
                 dns_servers::follow(inputs.snapshots.clone(), sandboxes.inventory.clone(), sender);
-            tasks.add_endless("the test of DNS servers", task);
+            tasks.add_endless("the DNS server test", task);
         }
         let (sender, closed) = watch::channel(Closed::new());
         let probes = Self {
@@ -136,11 +136,8 @@ impl Probes {
                 sender,
                 tasks.ends(),
             );
-            tasks.add("the test of tasks' ports", task);
-            tasks.add(
-                "the test of published ports",
-                port_test::follow(probes.clone(), tasks.ends()),
-            );
+            tasks.add("the task port test", task);
+            tasks.add("the published port test", port_test::follow(probes.clone(), tasks.ends()));
         } else {
             // Clears the closed ports that the last agent stored, because without the test nothing else would.
             sender.send_replace(Closed::new());

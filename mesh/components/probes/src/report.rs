@@ -64,9 +64,9 @@ impl Report<'_> {
 
     fn full_relay(&self) -> Option<Problem> {
         self.status.clients.has_lacked_room.then(|| {
-            let observed = "the relay has refused clients in the last half minute, because it had no room for them";
+            let observed = "the relay refused clients in the last 30 seconds, because it was at capacity";
             Problem::of_node(Code::LimitReached, observed).remedy(
-                "raise `max_connections` and the limit of open files, or limit the clients that `portolan top` names",
+                "raise `max_connections` and the open file limit, or limit the clients that `portolan top` lists",
             )
         })
     }
@@ -96,7 +96,7 @@ impl Report<'_> {
             let missing: Vec<String> = missing.map(|it| it.to_string()).collect();
             (!others.is_empty() && !missing.is_empty()).then(|| {
                 let observed = format!(
-                    "{} listens at {}, but not at the target port {}",
+                    "{} listens on {}, but not on the target port {}",
                     snapshot.task_name(task),
                     some(&Vec::from_iter(others)),
                     some(&missing)
@@ -130,26 +130,26 @@ impl Report<'_> {
                 .iter()
                 .any(|it| is_tcp && it.task.closed_at(target).is_some_and(|it| it.were_open));
         let to =
-            if tasks.is_empty() { "tasks that have ended".to_owned() } else { self.named(&tasks) };
+            if tasks.is_empty() { "tasks that have exited".to_owned() } else { self.named(&tasks) };
         let (code, place) = match fate {
             Fate::Unanswered => {
-                (Code::ClientsFail, format!("this node sends them to {to}, and gets no answer"))
+                (Code::ClientsFail, format!("this node sends them to {to} and gets no answer"))
             }
             Fate::Refused => {
                 let port = if target == 0 { failing.refused_port } else { target };
                 let code = if has_listened { Code::ClientsFail } else { Code::PortNeverOpened };
-                (code, format!("they reach {to}, and are refused at port {port}"))
+                (code, format!("they reach {to} but are refused on port {port}"))
             }
             Fate::WithoutTask => {
-                (Code::ClientsFail, "they reach this node, and no task takes them".to_owned())
+                (Code::ClientsFail, "they reach this node, but no task is available".to_owned())
             }
             Fate::Limited => (
                 Code::ClientsFail,
-                "they reach the relay, which has no room for them (max_connections)".to_owned(),
+                "they reach the relay, which is at capacity (max_connections)".to_owned(),
             ),
             Fate::Unheard => (
                 Code::AnswersLost,
-                format!("the answers of {to} leave this node, and the clients ask again"),
+                format!("replies from {to} leave this node, but the clients keep retrying"),
             ),
         };
         let (Failing { flows, failed, .. }, kind) =
@@ -157,7 +157,7 @@ impl Report<'_> {
         let seconds = self.status.clients.period.as_secs_f64();
         let (share, name) = (failed * 100 / flows.max(&1), &view.service.name);
         let observed = format!(
-            "{share} % of the new {kind} to service {name} fail ({failed} of {flows} in {seconds:.0} s): {place}"
+            "{share} % of new {kind} to service {name} fail ({failed} of {flows} in {seconds:.0} s): {place}"
         );
         let nodes: BTreeSet<String> =
             tasks.iter().map(|task| self.cx.snapshot.node_name(&task.node)).collect();
@@ -241,9 +241,9 @@ impl Report<'_> {
             }
             let (ports, targets) = (some(&ports), some(&targets));
             let observed = match code {
-                Code::TaskNotListening => format!("nothing listens at port {targets} in {tasks}, so other tasks get the clients of {ports}"),
-                Code::PortClosed => format!("all clients of {ports} are refused: nothing listens at port {targets} in {tasks} any more"),
-                _ => format!("{ports} is published, but nothing has listened at port {targets} in {tasks} yet"),
+                Code::TaskNotListening => format!("nothing is listening on port {targets} in {tasks}, so other tasks get the clients of {ports}"),
+                Code::PortClosed => format!("all clients of {ports} are refused: nothing is listening on port {targets} in {tasks} any more"),
+                _ => format!("{ports} is published, but nothing has listened on port {targets} in {tasks} yet"),
             };
             Problem::new(code, subject, observed)
         });

@@ -23,7 +23,7 @@ pub struct Netns {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NetnsError {
     /// The namespace is gone, and all that was in it.
-    #[error("it has ended")]
+    #[error("it has exited")]
     Ended,
     /// The container has no namespace of its own.
     #[error("it uses the node's own network")]
@@ -77,5 +77,5 @@ pub(crate) fn classify(at: &NetnsRef, error: &io::Error) -> NetnsError {
 }
 
 fn unreadable(at: &NetnsRef, error: &io::Error) -> NetnsError {
-    NetnsError::Failed(format!("its network namespace {at} cannot be entered ({error})"))
+    NetnsError::Failed(format!("cannot enter its network namespace {at} ({error})"))
 }

@@ -49,10 +49,10 @@ impl DirectCalls {
             // The members of a clustered application call each other.
             for canary in canaries.filter(|canary| canary.service.name != *caller) {
                 let observed = format!(
-                    "as a canary of {name}, it gets no share of the calls from {caller} to port {port}, which go to the tasks' own addresses"
+                    "as a canary of {name}, it gets no share of the calls from {caller} to port {port}, which go directly to task addresses"
                 );
                 let remedy = format!(
-                    "let {caller} call the virtual address of {name} (docs/deployments.md#a-canary-behind-a-proxy); this ends two minutes after the last such call"
+                    "have {caller} call the virtual address of {name} (docs/deployments.md#a-canary-behind-a-proxy); this clears two minutes after the last such call"
                 );
                 let subject = Subject::service(&canary.service.name);
                 all.push(Problem::new(Code::CanaryIncomplete, subject, observed).remedy(remedy));

@@ -80,11 +80,11 @@ impl Kernel for Ebpf {
 
 fn open(pins: &Path) -> Result<Calls, String> {
     let mut cgroup = Cgroup::default();
-    let root = cgroup.root().ok_or("no cgroup2 is mounted")?;
+    let root = cgroup.root().ok_or("cgroup2 is not mounted")?;
     bpf_fs::prepare(pins).map_err(|error| format!("{error:#}"))?;
     Calls::open(pins, &root).map_err(|error| {
         tracing::info!(error = with_causes(&error), "connections are not counted for the map");
-        "its kernel refuses the program that counts, which needs Linux 5.15; the agent's log has the error".to_owned()
+        "its kernel rejected the counting program, which needs Linux 5.15; see the agent's log for the error".to_owned()
     })
 }
 

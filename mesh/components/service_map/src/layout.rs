@@ -136,7 +136,7 @@ fn draw(calls: &CallGraph, mut deadline: Deadline) -> Result<Drawing, String> {
         };
         format!("The map cannot be drawn: {cause}. {REMEDY}")
     })?;
-    read(&graph, calls).ok_or_else(|| format!("The layout of the map is incomplete. {REMEDY}"))
+    read(&graph, calls).ok_or_else(|| format!("The map layout is incomplete. {REMEDY}"))
 }
 
 /// Reads the positions that the library has chosen.

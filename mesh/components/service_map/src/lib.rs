@@ -99,7 +99,7 @@ impl ServiceMap {
             answer.await.ok()
         };
         let busy =
-            || NodeMap { rows: Vec::new(), off: Some("its agent is busy; ask again".into()) };
+            || NodeMap { rows: Vec::new(), off: Some("its agent is busy; try again".into()) };
         timeout(QUERY_TIMEOUT, asked).await.ok().flatten().unwrap_or_else(busy)
     }
 

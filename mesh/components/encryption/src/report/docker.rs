@@ -41,7 +41,7 @@ impl Report<'_> {
             DockerGoal::Survey | DockerGoal::Off => {}
         }
         problems.extend(self.docker_overlays.no_mtu.iter().map(|reason| {
-            let observed = format!("a container's large packets travel in fragments: {reason}");
+            let observed = format!("a container's large packets are fragmented: {reason}");
             Problem::new(Code::DockerMtuNotLowered, "encryption", observed)
         }));
         problems
@@ -52,9 +52,10 @@ impl Report<'_> {
         let own = known.observed.engine.swarm.as_ref()?.address?;
         let other = known.wanted.peers.iter().find(|other| is_public(own) || is_public(**other))?;
         let observed = format!(
-            "Docker's overlay networks are in clear text between public addresses, such as {own} and {other}"
+            "Docker's overlay networks are unencrypted between public addresses, such as {own} and {other}"
         );
-        let remedy = format!("{TURN_ON}, or keep that with `portolan encryption off --docker`");
+        let remedy =
+            format!("{TURN_ON}, or leave them unencrypted with `portolan encryption off --docker`");
         Some(
             Problem::new(Code::DockerNetworksExposed, "Docker's networks", observed).remedy(remedy),
         )
@@ -64,7 +65,7 @@ impl Report<'_> {
     fn plain_pairs(&self) -> Vec<Problem> {
         let problem = |other: &str, (cause, remedy): (&str, &str)| {
             let observed = format!(
-                "Docker's networks are in clear text between {} and {other}: {cause}",
+                "Docker's networks are unencrypted between {} and {other}: {cause}",
                 self.cx.config.name
             );
             Problem::new(Code::DockerPairInClearText, "encryption", observed).remedy(remedy)
@@ -115,17 +116,17 @@ impl Report<'_> {
             let is_used = own >= DockerPhase::Sending && peers.contains_key(id);
             let (cause, remedy) = match (is_used, answers, self.cx.snapshot.away.contains_key(id)) {
                 (true, false, true) => (
-                    "neither its agent nor its tunnel answers, as after a boot or a loss of its network",
-                    "start its agent, or go back to clear text with `portolan encryption off --docker --force`, on a manager if workers are restricted",
+                    "neither its agent nor its tunnel answers, as happens after a reboot or a network outage",
+                    "start its agent, or turn encryption off with `portolan encryption off --docker --force`, on a manager if workers are restricted",
                 ),
-                (true, false, false) => ("it does not answer in the tunnel", "`portolan netcheck` tells more"),
+                (true, false, false) => ("it does not answer in the tunnel", "run `portolan netcheck` for details"),
                 (false, true, true) if !self.encrypts_docker() => {
-                    ("it still encrypts them, because its agent is away", "start its agent, or boot the node")
+                    ("it still encrypts them, because its agent is unreachable", "start its agent, or reboot the node")
                 }
                 _ => return None,
             };
             let observed = format!(
-                "no packet of Docker's networks passes between {} and {}: {cause}",
+                "Docker's networks carry no traffic between {} and {}: {cause}",
                 self.cx.config.name, node.name
             );
             Some(Problem::new(Code::DockerPairCutOff, "encryption", observed).remedy(remedy))
@@ -145,13 +146,13 @@ fn why_plain(
         || deployment == Deployment::Service && snapshot.is_drained(id);
     if is_ending || snapshot.away.contains_key(id) {
         return (
-            "that node is drained, or its agent has ended",
+            "that node is drained, or its agent has stopped",
             "activate the node, or start its agent",
         );
     }
     node.docker_part().and_then(|part| unfit(part.unfit?)).unwrap_or((
-        "the switch has not finished, as when the tunnel to some node does not answer",
-        "`portolan encryption` on both nodes shows the tunnel",
+        "the switch has not finished, for example because the tunnel to some node is down",
+        "run `portolan encryption` on both nodes to check the tunnel",
     ))
 }
 
@@ -160,16 +161,16 @@ const fn unfit(reason: DockerUnfit) -> Option<(&'static str, &'static str)> {
     Some(match reason {
         DockerUnfit::NoSwarm => return None,
         DockerUnfit::Translated => (
-            "its address in the Swarm is on none of its links, as behind NAT, so Docker would drop its packets from the tunnel",
-            "join it to the Swarm with an address of its own",
+            "its Swarm address is not on any of its interfaces, as happens behind NAT, so Docker would drop its packets from the tunnel",
+            "join it to the Swarm with one of its own addresses",
         ),
         DockerUnfit::Ipv6 => (
-            "Docker's packets go by IPv6 there",
+            "Docker's traffic uses IPv6 there",
             "join it to the Swarm with an IPv4 address as --data-path-addr",
         ),
         DockerUnfit::SeveralAddresses => (
             "it reaches the Swarm's other nodes from several addresses",
-            "join all nodes with a --data-path-addr on one network",
+            "join all nodes with a --data-path-addr on the same network",
         ),
     })
 }
@@ -184,7 +185,7 @@ pub(crate) fn unfit_nodes(snapshot: &Snapshot, is_complete: bool) -> Vec<String>
         })
         .collect();
     if is_complete && lines.is_empty() && parts().all(|(_, part)| part.end.is_none()) {
-        lines.push("no node is in a Docker Swarm; leave out --docker".to_owned());
+        lines.push("no node is in a Docker Swarm; omit --docker".to_owned());
     }
     lines
 }
@@ -206,7 +207,7 @@ mod tests {
         assert!(
             why_plain(&snapshot, &id, &leaving, Deployment::Process)
                 .0
-                .contains("its agent has ended")
+                .contains("its agent has stopped")
         );
 
         let placement = Placement { node: node.name.clone(), zone: None, is_drained: true };

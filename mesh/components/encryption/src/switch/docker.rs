@@ -44,7 +44,7 @@ pub(super) async fn turn_off(cluster: &impl Cluster, force: bool) -> Result<(), 
         |node: &&Arc<Node>| node.docker_part().is_some_and(|it| it.phase >= DockerPhase::Sending);
     let away: Vec<String> = snapshot.away.values().filter(encrypts).map(|node| {
         format!(
-            "node {}: its agent is away, and its containers would be cut off until it is back or the node boots; start it, or add --force",
+            "node {}: its agent is unreachable, and its containers would be cut off until it is back or the node reboots; start it, or add --force",
             node.name
         )
     }).collect();
@@ -90,8 +90,7 @@ fn finished(state: &str, late: &[String]) -> Result<(), SwitchError> {
     if errors.is_empty() {
         return Ok(());
     }
-    errors
-        .insert(0, format!("the encryption of Docker's networks is {state}, but not on all nodes"));
+    errors.insert(0, format!("encryption of Docker's networks is {state}, but not on all nodes"));
     Err(SwitchError::Incomplete(errors))
 }
 

@@ -114,7 +114,7 @@ impl Report<'_> {
             (
                 Restriction::ClientAddress,
                 asked.requires_client_address && is_hidden,
-                "the task would not see the client's address, and the service has `client_address: required`; `portolan status` tells why",
+                "the task would not see the client's address, and the service has `client_address: required`; `portolan status` shows why",
             ),
         ];
         let mut applying = reasons.into_iter().filter(|(_, applies, _)| *applies);

@@ -13,7 +13,7 @@ pub(super) fn problems(
     let crowded = vips.iter().filter(|(_, tasks)| tasks.len() > DockerVips::MAX_TASKS);
     let crowded = crowded.map(|((_, vip), _)| {
         let observed = format!(
-            "the virtual address {vip} has more than {} tasks, and the others get no calls",
+            "the virtual address {vip} has more than {} tasks, and the extra tasks get no calls",
             DockerVips::MAX_TASKS
         );
         Problem::new(Code::LimitReached, "docker", observed)
@@ -23,7 +23,7 @@ pub(super) fn problems(
         containers.values().any(|networks| networks.len() > DockerVips::MAX_OVERLAYS);
     let networks = has_too_many.then(|| {
         let observed = format!(
-            "a container is on more than {} overlay networks, and Portolan serves it no virtual addresses of the others",
+            "a container is on more than {} overlay networks, and Portolan does not serve it virtual addresses on the extra networks",
             DockerVips::MAX_OVERLAYS
         );
         Problem::new(Code::LimitReached, "docker", observed)

@@ -24,7 +24,7 @@ impl<T: Send + 'static> TimedReader<T> {
         limit: Duration,
         request: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let hung = || io::Error::new(io::ErrorKind::TimedOut, "the kernel does not answer");
+        let hung = || io::Error::new(io::ErrorKind::TimedOut, "the kernel is not responding");
         if self
             .late
             .as_ref()
@@ -40,7 +40,7 @@ impl<T: Send + 'static> TimedReader<T> {
                 self.late = Some(answer);
                 hung()
             }
-            RecvTimeoutError::Disconnected => io::Error::other("the reading thread has panicked"),
+            RecvTimeoutError::Disconnected => io::Error::other("the reader thread panicked"),
         })
     }
 }

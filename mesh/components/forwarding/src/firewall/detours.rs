@@ -58,7 +58,7 @@ impl Tables {
         let rules = self.next_rules(detours, dockers, resolvers);
         let done = self.table.replace(&rules);
         self.problem = done.err().map(|error| {
-            format!("cannot lead clients to the relay at the ports that it leaves free for the engine: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
+            format!("cannot redirect clients to the relay on the ports it leaves free for the engine: {error}; check that the kernel has the modules nft_tproxy, nft_socket, nft_fib_ipv4 and nft_fib_ipv6")
         });
     }
 

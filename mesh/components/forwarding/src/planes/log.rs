@@ -18,9 +18,9 @@ pub(super) fn changes(before: Option<&PlanesStatus>, now: &PlanesStatus) {
     if before.is_some_and(|before| before.fast.serves) != now.fast.serves {
         let reason = now.fast.reason.as_deref();
         if now.fast.serves {
-            tracing::info!(problem = reason, "the fast path serves");
+            tracing::info!(problem = reason, "the fast path is serving");
         } else {
-            tracing::info!(reason, "the fast path does not serve");
+            tracing::info!(reason, "the fast path is not serving");
         }
     }
 }
@@ -48,7 +48,7 @@ fn failures(before: &Failures<'_>, now: &Failures<'_>, what: &str) {
     let over = before.keys().filter(|frontend| !now.contains_key(*frontend));
     let over: Vec<&Frontend> = over.copied().collect();
     if !over.is_empty() {
-        tracing::info!(frontends = summary(&over), "these ports no longer fail");
+        tracing::info!(frontends = summary(&over), "these ports have recovered");
     }
 }
 

@@ -446,7 +446,7 @@ impl Worker {
 fn warn_of_old_tasks(error: &OpError) {
     tracing::warn!(
         error = with_causes(error),
-        "cannot update the last agent's fast path; new connections may go to drained tasks until the new programs are loaded"
+        "cannot update the previous agent's fast path; new connections may go to drained tasks until the new programs are loaded"
     );
 }
 

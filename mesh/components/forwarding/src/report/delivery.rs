@@ -12,7 +12,7 @@ impl Report<'_> {
             let task = &snapshot.tasks.get(id)?.task;
             let view = snapshot.services.get(task.service.as_ref()?)?;
             let observed = format!(
-                "the clients of {} arrive on Portolan's interface instead of the engine's, so a server that is bound to one address or interface misses them: {reason}",
+                "clients of {} arrive on Portolan's interface instead of the engine's, so they cannot reach a server bound to one address or interface: {reason}",
                 snapshot.task_name(task)
             );
             Some(service_problem(Code::DeliveryRefused, view, observed))

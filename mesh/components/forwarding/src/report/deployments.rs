@@ -34,20 +34,20 @@ impl Report<'_> {
                     .all(|it| canary.docker_vips.iter().any(|own| own.network == it.network));
         if !is_shared {
             gaps.push((
-                "the calls by name on a network where it has no virtual address".to_owned(),
+                "calls by name on a network where it has no virtual address".to_owned(),
                 "put both services on the same networks, with the same `endpoint_mode`",
             ));
         }
         let is_without_task = self.cx.snapshot.tasks_of(&primary.id).next().is_none();
         if !primary.docker_vips.is_empty() && is_without_task {
             gaps.push((
-                "the calls by name on Docker's networks, because Docker forgets the name of a service without tasks".to_owned(),
+                "calls by name on Docker's networks, because Docker does not resolve the name of a service without tasks".to_owned(),
                 "keep one task of that service running",
             ));
         }
         if !primary.docker_ports.is_empty() {
             gaps.push((
-                "the ports in host mode, which Docker serves".to_owned(),
+                "host-mode ports, which Docker serves".to_owned(),
                 "publish them in ingress mode",
             ));
         }
@@ -58,15 +58,14 @@ impl Report<'_> {
         if let Some(status) = by_mesh.next() {
             gaps.push((
                 format!("{}, which Swarm's mesh serves on this node", status.spec.frontend),
-                "`portolan status` tells why the fast path does not serve it",
+                "`portolan status` shows why the fast path does not serve it",
             ));
         }
         if !primary.docker_vips.is_empty()
             && matches!(self.status.docker_vips, VipsStatus::Docker | VipsStatus::Failed(_))
         {
             gaps.push((
-                "the calls by name on Docker's networks, which IPVS balances on this node"
-                    .to_owned(),
+                "calls by name on Docker's networks, which IPVS balances on this node".to_owned(),
                 "set `docker_vips = \"always\"` (docs/swarm.md)",
             ));
         }
@@ -80,9 +79,9 @@ impl Report<'_> {
         let lack =
             of_swarm.find(|service| service.id == primary.id.as_str())?.lack_for_traefik()?;
         let remedy = format!(
-            "give {} {lack}, and let Traefik keep no idle connections (docs/deployments.md#a-canary-behind-a-proxy)",
+            "give {} {lack}, and turn off Traefik's idle connections (docs/deployments.md#a-canary-behind-a-proxy)",
             primary.name
         );
-        Some(("Traefik's requests, which go to the tasks' own addresses".to_owned(), remedy))
+        Some(("Traefik's requests, which go directly to task addresses".to_owned(), remedy))
     }
 }

@@ -60,7 +60,7 @@ impl Report<'_> {
     pub fn let_in(&self, from: IpAddr, port: u16) -> String {
         self.opening(from, Protocol::Udp, port).unwrap_or_else(|| {
             format!(
-                "its agent answers, and this node knows no rule of its own that closes UDP port {port}; let that port from {from} through the network between the nodes, such as a cloud's firewall"
+                "its agent answers, and this node found no local rule that blocks UDP port {port}; allow that port from {from} in any firewall between the nodes, such as a cloud's firewall"
             )
         })
     }

@@ -21,18 +21,18 @@ impl Report<'_> {
             return None;
         }
         if !self.status.planes.as_ref()?.fast.serves {
-            return Some("the fast path does not serve on this node".to_owned());
+            return Some("the fast path is not serving on this node".to_owned());
         }
         if status.left_to_relay.is_some() {
             return status.left_to_relay.clone();
         }
         let tasks = (!status.beyond_reach.is_empty())
-            .then(|| format!("the fast path does not reach {}", status.beyond_reach.join(", ")));
+            .then(|| format!("the fast path cannot reach {}", status.beyond_reach.join(", ")));
         let links = self.links_without_gate(status, with_ipv6);
         // Without forwarding no rule's clients can take the gate.
         let rules = status.rules_without_gate(with_ipv6).filter(|_| links.is_none()).map(|rules| {
             let server = if status.behind == Server::Plane(PlaneKind::Relay) { "the relay" } else { "Docker" };
-            format!("only {server} can serve the clients that may match {rules}; put the rule into DOCKER-USER, without a container's address or bridge")
+            format!("only {server} can serve clients that may match {rules}; put the rule in DOCKER-USER, without a container's address or bridge")
         });
         let reasons: Vec<String> = [tasks, links, rules].into_iter().flatten().collect();
         (!reasons.is_empty()).then(|| reasons.join("; "))

@@ -55,10 +55,10 @@ impl Report<'_> {
     fn why_no_ipv6(&self, backend: &Backend) -> String {
         let node = self.cx.snapshot.node(&backend.node);
         if node.is_some_and(|node| node.ipv6) {
-            "has no IPv6 address, because it has no link of its own".to_owned()
+            "has no IPv6 address, because it has no interface of its own".to_owned()
         } else {
             let name = self.cx.snapshot.node_name(&backend.node);
-            format!("has no IPv6 address, because {name} gives its tasks none")
+            format!("has no IPv6 address, because {name} does not assign any to its tasks")
         }
     }
 

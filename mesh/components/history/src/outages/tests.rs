@@ -14,7 +14,7 @@ fn an_outage_ends_also_after_a_restart() {
     assert_eq!(outages.follow(Some(&down), &up, WORKER, 2000), []);
     assert_eq!(
         outages.follow(Some(&up), &down, WORKER, 3000)[0].text,
-        "has lost its last healthy task for 8080/tcp, 9090/udp, on n1"
+        "lost its last healthy task for 8080/tcp, 9090/udp, on n1"
     );
     let mut outages: Outages =
         serde_json::from_value(serde_json::to_value(outages).unwrap()).unwrap();
@@ -45,7 +45,7 @@ fn an_agent_that_starts_during_an_outage_counts_its_clients_at_once() {
     let toll = short.count(&PlanesStats::default(), 9000);
     assert_eq!(toll[0].clients.unwrap().failed, 50);
     let mut long = adopted();
-    assert_eq!(long.confirm(&down)[0].text, "has no healthy task when the agent starts");
+    assert_eq!(long.confirm(&down)[0].text, "had no healthy task when the agent started");
     assert_eq!(long.follow(Some(&down), &up, WORKER, 60_000)[0].line(), "has a healthy task again");
 }
 
@@ -60,7 +60,7 @@ fn the_absence_of_an_agent_does_not_lengthen_an_outage() {
         serde_json::from_value(serde_json::to_value(outages).unwrap()).unwrap();
     assert_eq!(
         outages.follow(None, &up, WORKER, 3_600_000)[0].line(),
-        "has a healthy task again, perhaps since earlier: this node was without an agent meanwhile"
+        "has a healthy task again, possibly earlier: this node had no agent for part of that time"
     );
 }
 

@@ -67,7 +67,7 @@ pub(super) async fn probe(
         if found == 400 && asks_for_tls(response).await {
             return Err(io::Error::other(EXPECTS_TLS));
         }
-        Err(io::Error::other(format!("GET {path} with Host {host} got status {found}")))
+        Err(io::Error::other(format!("GET {path} with Host {host} returned status {found}")))
     };
     let result = timeout(limit, exchange)
         .await
@@ -89,11 +89,11 @@ async fn final_status(response: impl AsyncBufRead + Unpin, expected: u16) -> io:
     loop {
         let line = lines.next_segment().await?.ok_or_else(|| {
             io::Error::other(
-                "the connection ended without an answer, as at a port that expects TLS",
+                "the connection closed without a response, as it would on a port that expects TLS",
             )
         })?;
         let status =
-            status_of(&line).ok_or_else(|| io::Error::other("the answer is not HTTP/1"))?;
+            status_of(&line).ok_or_else(|| io::Error::other("the response is not HTTP/1"))?;
         if status >= 200 || status == 101 || status == expected {
             return Ok(status);
         }
@@ -181,7 +181,9 @@ mod tests {
         let client = async {
             let limit = Duration::from_secs(30);
             let (result, rest) = probe(listener.local_addr().unwrap(), &check, None, limit).await;
-            assert!(result.unwrap_err().ends_with("GET / with Host shop.example got status 400"));
+            assert!(
+                result.unwrap_err().ends_with("GET / with Host shop.example returned status 400")
+            );
             rest.drain(Instant::now() + limit).await;
         };
         tokio::join!(server, client);

@@ -148,7 +148,7 @@ impl Case<'_> {
             Reply::Accepted | Reply::Unsent => return None,
             // The task's own node reports this.
             Reply::Refused => (
-                format!("{name} on {node} does not listen at port {}", address.port()),
+                format!("{name} on {node} is not listening on port {}", address.port()),
                 Weight::Known,
             ),
             Reply::Silent => {
@@ -176,7 +176,7 @@ impl Case<'_> {
 
     fn lost_reply(&self) -> Fault {
         let observed =
-            format!("tasks answer, but their answers do not reach the client on {}", self.client);
+            format!("tasks answer, but their replies do not reach the client on {}", self.client);
         let weight = if self.has_worked { Weight::Proven } else { Weight::Doubtful };
         Fault { step: Step::Reply, task: None, observed, weight }
     }
@@ -203,12 +203,12 @@ impl Case<'_> {
                 ),
             )
         } else if target.client.is_none() {
-            (Step::Node, format!("a process of the node {fate} before it reaches the relay"))
+            (Step::Node, format!("a process on the node {fate} before it reaches the relay"))
         } else if has_arrived {
             (
                 Step::Node,
                 format!(
-                    "a client on {client} reaches the node's network card, and {fate} before the gate or the relay has it"
+                    "a client on {client} reaches the node's NIC, but {fate} before it reaches the gate or the relay"
                 ),
             )
         } else if target.is_carried {
