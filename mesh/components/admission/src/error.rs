@@ -16,7 +16,7 @@ pub enum IdentityError {
     #[error("cannot {operation} {path}")]
     Disk { operation: &'static str, path: PathBuf, source: io::Error },
     #[error(
-        "{0} is corrupt; restore it, or move it aside and join as a reinstalled machine (docs/security.md)"
+        "{0} is damaged; restore it, or move it aside and join as a reinstalled machine (docs/security.md)"
     )]
     Damaged(PathBuf),
     #[error(

@@ -224,7 +224,7 @@ fn read(folder: &Path, filter: &EventFilter, most: usize) -> Read {
     (
         events.into(),
         gap.or_else(|| {
-            (damaged > 0).then(|| format!("its stored events are corrupt in {damaged} places"))
+            (damaged > 0).then(|| format!("its stored events are damaged in {damaged} places"))
         }),
     )
 }
