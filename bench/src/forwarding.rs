@@ -162,8 +162,8 @@ impl Comparison {
 fn demand_gate(cluster: &Cluster, append: &str) -> Result<()> {
     let rule = "-m mark --mark 7 -p $protocol --dport 1:50000 -j DROP";
     shell(cluster.node(ENTRY), &format!("for protocol in tcp udp; do {append} {rule}; done"))?;
-    let has_gate = |status: &_| ToString::to_string(status).contains("take the gate");
-    cluster.wait_for(ENTRY, "clients take the gate", &["status"], has_gate).map(drop)
+    let has_gate = |status: &_| ToString::to_string(status).contains("use the gate");
+    cluster.wait_for(ENTRY, "clients use the gate", &["status"], has_gate).map(drop)
 }
 
 pub(crate) fn start_cluster(args: &[&str]) -> Result<Cluster> {

@@ -324,7 +324,7 @@ pub(crate) enum TaskCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct TaskIdArgs {
-    /// The task's id from `portolan tasks`
+    /// The id from `portolan tasks`
     pub(crate) id: portolan_model::TaskId,
     #[command(flatten)]
     pub(crate) listing: Listing,

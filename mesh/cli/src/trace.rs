@@ -91,7 +91,7 @@ impl Shown {
                 return match self.format {
                     Format::Json => json(&TraceLine::Lost { packets }),
                     Format::Table => print(&format!(
-                        "{packets} packets are missing: the trace could not keep up\n"
+                        "the trace could not keep up; packets missed: {packets}\n"
                     )),
                 };
             }

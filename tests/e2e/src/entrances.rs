@@ -61,7 +61,7 @@ fn allow_list(cluster: &mut Cluster, friend: &Node, stranger: &Node) -> Result<(
     holds_during_restart(cluster, stranger, |seen| seen.is_none())?;
     set_label(cluster, "portolan.allow=office.example.com")?;
     wait_for(cluster, friend, |_, seen| seen.is_none())?;
-    cluster.wait_problem(0, "so every client of the published ports is shut out").map(drop)
+    cluster.wait_problem(0, "so every client of the published ports is blocked").map(drop)
 }
 
 fn ban(cluster: &mut Cluster, friend: &Node, stranger: &Node) -> Result<()> {

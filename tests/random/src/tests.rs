@@ -99,7 +99,7 @@ fn drawn_steps() -> Vec<Step> {
 #[test]
 fn every_option_of_a_service_is_drawn_or_has_a_reason() {
     let page = page("options.md");
-    let table = page.split("## Options of a service").nth(1).unwrap().split("\n#").next().unwrap();
+    let table = page.split("## Service options").nth(1).unwrap().split("\n#").next().unwrap();
     let first_cells = table.lines().filter_map(|line| line.split('|').nth(1));
     let options: BTreeSet<&str> =
         first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();

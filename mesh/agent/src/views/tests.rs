@@ -222,11 +222,11 @@ fn ipv6_clients_are_the_fast_paths_once_every_task_has_an_address_for_them() {
     assert_eq!(said(false, true, true), relay(None));
     assert_eq!(
         said(true, false, true),
-        relay(Some("web.1 has no IPv6 address, because n1 gives its tasks none"))
+        relay(Some("web.1 has no IPv6 address, because n1 does not assign any to its tasks"))
     );
     assert_eq!(
         said(true, true, false),
-        relay(Some("web.1 has no IPv6 address, because it has no link of its own"))
+        relay(Some("web.1 has no IPv6 address, because it has no interface of its own"))
     );
 }
 

@@ -41,7 +41,7 @@ fn the_agent_refuses_its_configuration_with_all_problems_at_once() {
         format!("{config}:3: http: 'x' is not an address with a port; "),
         "--plane: 'ebfp' is not a plane; did you mean ebpf?".to_owned(),
         "PORTOLAN_DNS_PORT: '0' is not a port; ".to_owned(),
-        "key_file: not given, but other machines can reach 10.0.0.5".to_owned(),
+        "key_file: not set, but other machines can reach 10.0.0.5".to_owned(),
     ];
     assert_eq!(lines.len(), begins.len(), "{}", ran.stderr);
     for (line, begin) in lines.iter().zip(&begins) {
@@ -106,7 +106,7 @@ fn check_says_all_that_is_wrong_in_all_files() {
     assert_eq!((ran.code, ran.stdout.as_str()), (2, ""));
     for begin in [
         format!("{config}:2: log_format: "),
-        "key_file: not given".to_owned(),
+        "key_file: not set".to_owned(),
         format!("{bad}:3:"),
         "/no/such.yml: cannot be read: no such file or directory; ".to_owned(),
     ] {
@@ -135,7 +135,7 @@ fn keygen_writes_a_closed_file_once() {
     let again = run(&["keygen", shown]);
     assert_eq!(again.code, 1);
     assert!(
-        again.stderr.contains("already exists and may contain the key of a cluster"),
+        again.stderr.contains("already exists and may contain a cluster's key"),
         "{}",
         again.stderr
     );
@@ -180,7 +180,7 @@ fn no_agent_is_told_with_the_socket_and_the_remedy() {
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
     let ran = run(&["--socket", shown, "nodes"]);
     assert_eq!(ran.code, 3);
-    assert!(ran.stderr.contains("nothing listens"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("nothing is listening"), "{}", ran.stderr);
 }
 
 #[test]

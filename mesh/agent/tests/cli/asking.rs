@@ -204,6 +204,6 @@ fn answers_that_are_none_are_failures() {
     for args in [["networks"], ["services"]] {
         let ran = fake.run(&args);
         assert_eq!((ran.code, ran.stdout.as_str()), (1, ""), "{args:?}");
-        assert!(ran.stderr.contains("no valid answer from the agent at "), "{}", ran.stderr);
+        assert!(ran.stderr.contains("no valid response from the agent at "), "{}", ran.stderr);
     }
 }

@@ -81,7 +81,7 @@ fn early_ends_and_refusals_are_failures() {
     // The only connection of this port already existed, and does not end.
     let ran = fake.run(&["trace", "10.0.0.5:1"]);
     assert_eq!(ran.code, 1);
-    assert!(ran.stderr.contains("the agent has ended the trace"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("the agent stopped the trace"), "{}", ran.stderr);
     let ran = fake.run(&["trace", "10.0.0.6"]);
     assert_eq!((ran.code, ran.stdout.as_str()), (1, ""));
     assert!(ran.stderr.contains("and one more"), "{}", ran.stderr);

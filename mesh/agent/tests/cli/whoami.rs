@@ -162,5 +162,5 @@ fn a_port_in_use_is_named() {
     let port = taken.local_addr().unwrap().port();
     let ran = super::run::run(&["whoami", "--http", &port.to_string()]);
     assert_eq!(ran.code, 1);
-    assert!(ran.stderr.contains(&format!("port {port}/tcp cannot be bound")), "{}", ran.stderr);
+    assert!(ran.stderr.contains(&format!("cannot bind port {port}/tcp")), "{}", ran.stderr);
 }

@@ -197,7 +197,7 @@ fn a_service_that_is_no_record_is_told() {
     let wanted = wanted(&engine);
     assert!(!services(&wanted).contains("\nweb "));
     let told = diagnostics(&wanted);
-    assert!(told.iter().any(|d| d.starts_with("service web: the record of the service has")));
+    assert!(told.iter().any(|d| d.starts_with("service web: the record for the service takes")));
 }
 
 #[test]

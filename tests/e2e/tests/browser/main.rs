@@ -57,7 +57,7 @@ fn the_page_explains_a_cluster_of_fifty_services() -> Result<()> {
     browser.expect("/no answer from n3.*missing from n3/.test(text('main'))", true)?;
     browser.expect_no_errors()?;
     cluster.kill_agent(0)?;
-    browser.expect("text('#outage').includes('has not answered since')", true)?;
+    browser.expect("text('#outage').includes('has been unreachable since')", true)?;
     browser.screenshot("outage")
 }
 

@@ -99,7 +99,7 @@ fn managers_are_signers_and_only_a_quorum_removes() -> Result<()> {
     // The Swarm still lists a node that the operator has removed, but that does not bring it back.
     cluster.cli(1, &["node", "remove", "n3"])?;
     reinstall(&mut cluster, 2)?;
-    cluster.wait_problem(2, "this node of the Swarm was removed")?;
+    cluster.wait_problem(2, "this Swarm node was removed")?;
     wait_admitted(&cluster, 0, "n1 n2*")
 }
 
@@ -138,7 +138,7 @@ fn a_restricted_worker_serves_only_the_tasks_that_the_swarm_has_given_it() -> Re
         let named =
             |problems: &Value| problems["findings"].to_string().contains("worker_distrusted");
         cluster.wait_within(Duration::from_secs(10), node, "n3 is named", &["status"], named)?;
-        cluster.wait_problem(node, "node n3: it has published a task")?;
+        cluster.wait_problem(node, "node n3: it published a task")?;
     }
     // The real task comes after the next invented one, and so shows that all nodes have heard of that.
     cluster.cli(2, &["task", "add", "web", "--address", "10.77.0.99"])?;

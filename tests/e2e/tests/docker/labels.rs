@@ -40,7 +40,7 @@ fn neither_images_nor_forged_labels_take_the_traffic_of_services() -> Result<()>
     let run = format!("run -d --name forged {} web:green", forged.concat());
     cluster.docker(1, &run)?;
     // The agent has read a container's labels when it reports a problem with them.
-    cluster.wait_problem(1, "container guest: labels of its image are ignored")?;
+    cluster.wait_problem(1, "container guest: its image's labels are ignored")?;
     cluster.wait_problem(1, "container forged: it has the labels of a Swarm task")?;
     for (service, port) in [("web", 8080), ("shop_web", 8090)] {
         cluster.wait_served(service, 1)?;

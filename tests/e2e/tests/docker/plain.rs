@@ -138,7 +138,7 @@ fn an_engine_that_refuses_is_told_with_the_remedy() -> Result<()> {
     let _agent = engine.spawn(&mut command)?;
     let status = cluster
         .wait_for(0, "the refusal", &["status"], |status| status["docker"]["state"] == "down")?;
-    let remedy = "permission denied; run the agent as root, or as a member of the group docker";
+    let remedy = "permission denied; run the agent as root, or as a member of the docker group";
     let mut problems = status["problems"].as_array().into_iter().flatten();
     ensure!(
         problems.any(|problem| problem.as_str().is_some_and(|p| p.contains(remedy))),

@@ -32,7 +32,7 @@ pub(crate) fn ordinary_events_log_no_warning(cluster: &mut Cluster) -> Result<()
         let lines = log.lines().enumerate().filter(counts).map(|(_, line)| line);
         let lines = lines.filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
         // This limit is the test machine's.
-        let lines = lines.filter(|line| !line.contains("the limit of open files"));
+        let lines = lines.filter(|line| !line.contains("the open file limit"));
         warnings.extend(lines.map(|line| format!("n{}: {line}", node + 1)));
     }
     ensure!(warnings.is_empty(), "{}", warnings.join("\n"));

@@ -64,7 +64,7 @@ pub(crate) fn a_manager_reports_the_ends_that_no_agent_sees(cluster: &mut Cluste
     cluster.docker(0, "service create -d --name web --mode global -p 8080:80 web:blue")?;
     cluster.wait_served("web", 3)?;
     cluster.kill_agent(2)?;
-    cluster.wait_problem(1, "its agent does not answer")?;
+    cluster.wait_problem(1, "its agent is unreachable")?;
     cluster.wait_healthy(1, "web", 3)?;
     cluster.docker(0, "node update --availability drain n3")?;
     let ended = cluster.wait_for(1, "two tasks", &["tasks"], |all| rows(all).count() == 2);

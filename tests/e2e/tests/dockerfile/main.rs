@@ -76,7 +76,7 @@ fn a_manager_without_rust_builds_and_installs_portolan() -> Result<()> {
     )?;
 
     let refusal = type_in(manager, "unix:///run/none.sock", "make image")?;
-    ensure!(refusal.stderr.contains("No Docker engine answers"), "{}", refusal.stderr);
+    ensure!(refusal.stderr.contains("Cannot reach a Docker engine"), "{}", refusal.stderr);
     for line in example("../README.md", "make image")?.lines() {
         type_in(manager, "unix:///run/docker.sock", line.trim_start_matches("$ "))?.success()?;
     }

@@ -194,7 +194,7 @@ fn a_short_name_stays_in_its_project_and_a_sidecar_takes_no_route() -> Result<()
     wait_own("prod-api-1", "blue")?;
 
     cluster.docker(1, "run -d --name tool -l portolan.networks=shop web:blue")?;
-    wait_reported(&cluster, 1, "leads to services of several projects")?;
+    wait_reported(&cluster, 1, "resolves to services in several projects")?;
 
     cluster.docker(0, "kill prod-db-1")?;
     cluster.wait_for(1, "the service is gone", &["services"], |services| {

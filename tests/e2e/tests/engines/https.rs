@@ -167,7 +167,7 @@ fn https_on_one_address_outlives_its_holder() -> Result<()> {
             "ipset create listed hash:ip && iptables -I DOCKER-USER -m set --match-set listed src -j DROP",
         )?;
         cluster.wait_for(node, "the gate", &["status"], |status| {
-            status["ports"].to_string().contains("take the gate")
+            status["ports"].to_string().contains("use the gate")
         })?;
     }
     let explained = cluster.cli(0, &["explain", &cluster.client.ipv4().to_string()])?;

@@ -110,7 +110,7 @@ fn a_node_is_cut_off_under_load(plane: Plane) -> Result<()> {
     for node in [0, 1] {
         let left = Duration::from_secs(5).saturating_sub(begin.elapsed());
         cluster.wait_within(left, node, "the task of n3 is avoided", &["tasks"], |all| {
-            rows(all).any(|row| row["node"] == "n3" && row["reason"] == "its node does not answer")
+            rows(all).any(|row| row["node"] == "n3" && row["reason"] == "its node is unreachable")
         })?;
     }
     // Both sides continue to change, so their tables diverge.
@@ -227,7 +227,7 @@ fn a_port_in_use_on_one_node_is_reported_there_and_taken_when_free(plane: Plane)
     cluster.apply(0, STACK)?;
     let _task = cluster.whoami("a1", 0, "web")?;
     cluster.wait_served("web", 1)?;
-    let message = "port 8080/tcp is held by another process on this node";
+    let message = "port 8080/tcp is in use by another process on this node";
     let status = cluster.wait_for(1, "the problem", &["status"], |status| {
         rows(&status["problems"]).any(|p| p.as_str().is_some_and(|p| p.contains(message)))
     })?;

@@ -122,7 +122,7 @@ fn a_stuck_disk_delays_nothing() -> Result<()> {
     output_within(Command::new("mkfifo").arg(&file), PATIENCE)?.success()?;
     first.remove()?;
     cluster.wait_served("web", 1)?;
-    cluster.wait_problem(0, "the disk has not answered for 5 s")?;
+    cluster.wait_problem(0, "the disk has not responded for 5 s")?;
     let applied = cluster.apply(0, "services: {db: {}}\n")?;
     ensure!(applied.contains("in memory only"), "{applied}");
     cluster.wait_for(1, "the new service", &["services"], |services| {
@@ -281,7 +281,7 @@ fn a_firewall_that_drops_gossip_is_named_with_the_command_that_opens_the_port() 
     // Each node reports what it notices, but only n1's firewall has to change.
     let noticed = [
         (0, format!("member n2 ({n2}): no gossip arrives from it over UDP; ")),
-        (1, format!("member n1 ({}): it accepts no TCP connection from this node", n1.ipv4())),
+        (1, format!("member n1 ({}): it does not accept TCP connections from this node", n1.ipv4())),
     ];
     for (node, problem) in &noticed {
         cluster.wait_problem(*node, problem)?;
@@ -312,7 +312,7 @@ fn a_member_whose_overlay_packets_do_not_arrive_is_named() -> Result<()> {
     let (n1, n2) = (cluster.node(0), cluster.node(1).ipv4());
     let member = format!("member n2 ({n2})");
     for (more, named) in [
-        ("", "no overlay packet arrives from it; this node's rule `inet closed in"),
+        ("", "no overlay packets arrive from it; this node's rule `inet closed in"),
         ("udp length > 1300", "large overlay packets from it are lost"),
     ] {
         let rules = n1.dir().join("closed.nft");
@@ -338,13 +338,13 @@ fn an_nft_that_is_missing_crashes_or_lacks_tproxy_is_named() -> Result<()> {
         Ok(fs::rename(&next, &nft)?)
     };
     cluster.start_agent(0)?;
-    cluster.wait_problem(0, "install the package nftables")?;
+    cluster.wait_problem(0, "install the nftables package")?;
     ensure!(!cluster.node(0).run(["ip", "link"])?.stdout.contains("ptbr"), "a network is open");
     install("kill -ABRT $$")?;
-    cluster.wait_problem(0, "cannot program the packet filter: nft has failed (signal: 6")?;
+    cluster.wait_problem(0, "cannot program the packet filter: nft failed (signal: 6")?;
     install(r#"rules=$(cat); case $rules in *tproxy*) exit 3 ;; esac; echo "$rules" | nft "$@""#)?;
     cluster
-        .wait_problem(0, "nft has failed (exit status: 3); install the kernel module nft_tproxy")?;
+        .wait_problem(0, "nft failed (exit status: 3); install the kernel module nft_tproxy")?;
     cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
     let _task = cluster.whoami("a1", 0, "web")?;
     cluster.wait_served("web", 1)?;

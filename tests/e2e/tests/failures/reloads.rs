@@ -121,7 +121,7 @@ fn the_agent_stays_if_the_next_one_would_not_start() -> Result<()> {
     fs::remove_file(&program)?;
     refused(&mut cluster, "cannot run")?;
     symlink("/bin/true", &program)?;
-    refused(&mut cluster, "does not answer like Portolan")?;
+    refused(&mut cluster, "does not look like a Portolan binary")?;
     fs::remove_file(&program)?;
     symlink(binary()?, &program)?;
     cluster.reload(0)?;
@@ -194,7 +194,7 @@ fn changes_that_the_disk_refuses_come_with_a_warning_and_outlive_a_reload() -> R
     })?;
     cluster.node(0).run(["mkfifo".as_ref(), new.as_os_str()])?;
     let output = cluster.try_cli(0, &["node", "drain"])?.success()?;
-    ensure!(output.stderr.contains("the disk has not answered"), "{output:?}");
+    ensure!(output.stderr.contains("the disk has not responded"), "{output:?}");
     cluster.agent(0)?.signal(Signal::QUIT)?;
     ensure!(cluster.agent(0)?.wait(Duration::from_secs(10))?.success());
     Ok(())
@@ -227,7 +227,7 @@ fn tasks_outlive_a_torn_or_lost_state() -> Result<()> {
     let links = task.netns.run(["ip", "-4", "-o", "address"])?.stdout;
     cluster.start_agent(1)?;
     cluster.wait_ready()?;
-    cluster.wait_problem(1, "has lost its state")?;
+    cluster.wait_problem(1, "lost its state")?;
     let again = cluster.add_task(task.netns, 1, "web")?;
     cluster.wait_served("web", 1)?;
     ensure!(

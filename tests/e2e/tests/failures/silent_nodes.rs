@@ -99,7 +99,7 @@ fn the_fate_of_an_agent_does_not_touch_its_tasks(plane: Plane) -> Result<()> {
     cluster.kill_agent(1)?;
     is_served(&cluster, "killed")?;
     let status = cluster.cli(0, &["status"])?;
-    ensure!(status.contains("its agent does not answer, but its tasks still do"), "{status}");
+    ensure!(status.contains("its agent is unreachable, but its tasks still respond"), "{status}");
     cluster.start_agent(1)?;
     cluster.wait_ready()?;
     cluster.wait_served("web", 1)?;
@@ -117,7 +117,7 @@ fn connections_outlive_a_short_cut(plane: Plane) -> Result<()> {
         cluster.lab.link_down(cluster.node(node))?;
         wait_membership(&cluster, 0, 1, "down")?;
         cluster.wait_for(0, "silence", &["tasks"], |rows| {
-            rows[0]["reason"] == "its node does not answer"
+            rows[0]["reason"] == "its node is unreachable"
         })?;
         // The node that hears nobody is at fault. The others are as ready as anyone can be.
         wait_readiness(&cluster, 0, if node == 0 { 503 } else { 200 })?;
@@ -232,7 +232,7 @@ fn a_node_is_unready_only_if_another_one_would_serve_the_client() -> Result<()> 
     block(&cluster, 0, 4789)?;
     let reason = wait_readiness(&cluster, 0, 503)?;
     ensure!(
-        reason.contains("service web: port 8080/tcp has no task that this node reaches"),
+        reason.contains("service web: port 8080/tcp has no task that this node can reach"),
         "{reason}"
     );
     ensure!(cluster.cli(0, &["status"])?.contains("no, service web"), "status disagrees");

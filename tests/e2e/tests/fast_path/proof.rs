@@ -39,7 +39,7 @@ fn a_node_whose_programs_lose_the_test_packet_serves_by_the_relay() -> Result<()
     })?;
     let _task = cluster.whoami("web", 0, "web")?;
     cluster.wait_healthy(0, "web", 1)?;
-    relay_serves_while(&cluster, "a test packet of the fast path did not come back")
+    relay_serves_while(&cluster, "the fast path's test packet did not come back")
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn trace(cluster: &Cluster, node: usize, args: &[&str]) -> Result<Process> {
     let process = cluster.node(node).spawn(&mut command)?;
     wait_until(PATIENCE, "the trace to listen", || {
         let log = process.log_text()?;
-        let listens = log.contains("listens for packets") || log.contains("\"start\"");
+        let listens = log.contains("is listening for packets") || log.contains("\"start\"");
         Ok(listens.then_some(()))
     })
     .with_context(|| process.log_tail())?;
@@ -174,7 +174,7 @@ fn without_the_fast_path_there_is_nothing_to_trace() -> Result<()> {
         refused.status.code() == Some(1)
             && refused
                 .stderr
-                .contains("the fast path does not serve on this node: disabled by --plane relay"),
+                .contains("the fast path is not serving on this node: disabled by --plane relay"),
         "{refused:?}"
     );
     Ok(())

@@ -105,7 +105,7 @@ fn the_kernel_applies_bans_and_limits_of_input_and_the_task_sees_the_client() ->
         cluster.takes_gate("100.64.0.11:8080".parse()?, protocol)?;
     }
     let status = cluster.cli(0, &["status"])?;
-    ensure!(status.contains("take the gate") && !status.contains("do not see"), "{status}");
+    ensure!(status.contains("use the gate") && !status.contains("hidden from tasks"), "{status}");
     run(n1, &[&format!("ipset add banned {client}")])?;
     ensure!(is_closed(&cluster, n1.at(8080))?, "the ban has no effect");
     run(n1, &["ipset flush banned"])?;
@@ -147,15 +147,15 @@ fn the_node_tells_which_way_a_client_takes_and_where_its_address_is_hidden() -> 
     };
     let hidden = || cluster.metric(0, "portolan_hidden_client_addresses", &["service=\"web\""]);
     iptables(&cluster, UNKNOWN_RULE)?;
-    let status = says(&["status"], "take the gate")?;
-    ensure!(!status.contains("do not see") && hidden()? < 1.0, "{status}");
+    let status = says(&["status"], "use the gate")?;
+    ensure!(!status.contains("hidden from tasks") && hidden()? < 1.0, "{status}");
     says(&["explain", &client], "*:8080/udp through the firewall and the gate")?;
     // This rule decides on each packet, and the gate's packets do not pass its chain.
     let limit = "INPUT -p tcp -m tcp --dport 7007 -m mark --mark 0x9 -j DROP";
     iptables(&cluster, &format!("-A {limit}"))?;
     says(
         &["status"],
-        &format!("only the relay can serve the clients that may match the rule `{limit}`"),
+        &format!("only the relay can serve clients that may match the rule `{limit}`"),
     )?;
     n1.set_sysctl("net.ipv4.conf.eth0.forwarding", "0")?;
     says(

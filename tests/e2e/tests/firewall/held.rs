@@ -111,7 +111,7 @@ fn the_history_tells_of_a_client_that_has_left_in_its_last_pause() -> Result<()>
     })?;
     wait_until(PATIENCE, "the history has the client", || {
         let events = cluster.cli(0, &["events", "web"])?;
-        ensure!(events.contains("0 failed; 1 of the held ones had given up"), "{events}");
+        ensure!(events.contains("0 failed; 1 of the held clients gave up"), "{events}");
         Ok(Some(()))
     })
 }

@@ -135,7 +135,7 @@ fn moves_and_is_banned(is_idle: bool) -> Result<()> {
         ],
     )?;
     wait_until(PATIENCE, "n2 has read its firewall", || {
-        Ok(cluster.cli(1, &["status"])?.contains("take the gate").then_some(()))
+        Ok(cluster.cli(1, &["status"])?.contains("use the gate").then_some(()))
     })?;
     cluster.cli(0, &["address", "add", "10.77.0.200", "--nodes", "n1"])?;
     cluster.answered_by(SocketAddr::new(ip, 8080), Protocol::Tcp, "web")?;

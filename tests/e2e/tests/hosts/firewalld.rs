@@ -180,7 +180,7 @@ fn the_manual_opens_the_ports_and_the_agent_names_the_lock_once() -> Result<()> 
         host.run(cluster.engine(node)?, &lines.join("\n"))?;
     }
     let printed = refused(manager, &format!("{INSTALL} --dry-run"))?;
-    ensure!(!printed.contains("closes Portolan's ports"), "{printed}");
+    ensure!(!printed.contains("blocks Portolan's ports"), "{printed}");
 
     // The installer's exit code depends on how much the firewall drops.
     try_sh(manager, &format!("{INSTALL} --ignore-firewall"))?;

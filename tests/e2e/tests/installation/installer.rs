@@ -32,11 +32,11 @@ fn the_installer_checks_sums_waits_for_apt_and_an_upgrade_survives_a_wrong_confi
     let from = serve(&cluster, &machine, "/srv/www")?;
     let install = |from: &str| format!("sh /packages/install.sh --no-encryption --from {from}");
     let printed = refused(&machine, &install(&from))?;
-    ensure!(printed.contains("put that file beside the packages"), "{printed}");
+    ensure!(printed.contains("put that file alongside the packages"), "{printed}");
     machine.sh("cp /packages/SHA256SUMS /srv/www; truncate -s -1 /srv/www/*.deb")?;
     for from in [&from, "/srv/www"] {
         let printed = refused(&machine, &install(from))?;
-        ensure!(printed.contains("does not have the sum in SHA256SUMS"), "{printed}");
+        ensure!(printed.contains("does not match its checksum in SHA256SUMS"), "{printed}");
     }
     machine.sh("[ ! -e /usr/bin/portolan ]; cp /packages/*.deb /srv/www")?;
 
@@ -55,7 +55,7 @@ fn the_installer_checks_sums_waits_for_apt_and_an_upgrade_survives_a_wrong_confi
     ensure!(printed.contains("WARNING") && printed.contains("log_formt"), "{printed}");
     ensure!(!is_current(&machine)?, "the agent has reloaded a wrong configuration");
     let printed = refused(&machine, &install(&from))?;
-    ensure!(printed.contains("correct /etc/portolan.toml, and run this again"), "{printed}");
+    ensure!(printed.contains("fix /etc/portolan.toml and run this again"), "{printed}");
     machine.sh(&format!("sed -i /log_formt/d /etc/portolan.toml; {}", install(&from)))?;
     ensure!(is_current(&machine)?, "the agent runs the earlier program");
     ensure!(pid(&machine)? == first, "the agent was restarted");

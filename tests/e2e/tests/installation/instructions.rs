@@ -25,7 +25,7 @@ fn the_next_node_joins_by_the_command_that_is_printed() -> Result<()> {
     let printed = cluster.cli(0, &["join-token"])?;
     // Indented lines are the commands to type.
     let (_, alone) =
-        printed.split_once("has the portolan program").with_context(|| printed.clone())?;
+        printed.split_once("has the portolan binary").with_context(|| printed.clone())?;
     let typed = alone.lines().filter(|line| line.starts_with("  "));
     let typed: Vec<&str> = typed.collect();
     ensure!(typed.len() == 2, "{printed}");

@@ -108,7 +108,7 @@ fn a_running_cluster_is_encrypted_and_back_without_a_lost_connection() -> Result
     ensure!(!is_readable(&cluster, &mut streams)?, "the marker is on the wire without an agent");
     cluster.wait_for(0, "n2 is away", &["status"], |status| status["counts"]["nodes"] == 2)?;
     let refusal = cluster.try_cli(0, &["encryption", "off"])?.stderr;
-    ensure!(refusal.contains("node n2: its agent is away"), "{refusal}");
+    ensure!(refusal.contains("node n2: its agent is unreachable"), "{refusal}");
     let capture = Capture::start(&cluster)?;
     cluster.start_agent(1)?;
     cluster.wait_ready()?;
@@ -150,7 +150,7 @@ fn a_closed_port_changes_nothing(cluster: &Cluster) -> Result<()> {
     let output = cluster.try_cli(0, &["encryption", "on"])?;
     println!("{}", output.stderr);
     ensure!(output.status.code() == Some(1));
-    ensure!(output.stderr.contains("node n3: no WireGuard packet arrives from member n1"));
+    ensure!(output.stderr.contains("node n3: no WireGuard packets arrive from member n1"));
     let blames = |line: &&str| line.contains("firewall") || line.contains("this node's rule");
     let blamed: Vec<&str> = output.stderr.lines().filter(blames).collect();
     ensure!(!blamed.is_empty() && blamed.iter().all(|line| line.contains("node n3: ")));

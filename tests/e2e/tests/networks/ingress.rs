@@ -113,7 +113,7 @@ fn without_the_key_tasks_keep_their_calls_except_to_private_ports() -> Result<()
         ensure!(allowed != (NAMES[to] == "db" && port == 81), "{}:{port}", NAMES[to]);
     }
     let status = cluster.cli(1, &["status"])?;
-    ensure!(status.contains("over the network ingress\n  blog, db, shop\n"), "{status}");
+    ensure!(status.contains("over the ingress network\n  blog, db, shop\n"), "{status}");
 
     let peers = ["blog", "db", "shop", "s*", "*", "10.208.0.0/12", "nobody"];
     for _ in 0..3 {

@@ -40,7 +40,7 @@ fn nodes_behind_one_to_one_nat_form_a_cluster(plane: Plane) -> Result<()> {
     ensure!(capture.finds(&cluster, b"plain text")?);
     let status = cluster.cli(0, &["status"])?;
     for part in
-        ["at 10.0.0.5 behind 203.0.113.1", "1 problem", "in clear text between public addresses"]
+        ["at 10.0.0.5 behind 203.0.113.1", "1 problem", "unencrypted between public addresses"]
     {
         ensure!(status.contains(part), "{part}: {status}");
     }
@@ -80,6 +80,6 @@ fn encryption_that_a_node_cannot_take_part_in_changes_nothing() -> Result<()> {
     cluster.kill_agent(1)?;
     cluster.wait_for(0, "n2 is away", &["status"], |status| status["counts"]["nodes"] == 1)?;
     let text = refusal(&cluster)?;
-    ensure!(text.contains("node n2: its agent is away"), "{text}");
+    ensure!(text.contains("node n2: its agent is unreachable"), "{text}");
     Ok(())
 }

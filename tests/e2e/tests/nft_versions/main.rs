@@ -166,7 +166,7 @@ fn wait_status(cluster: &Cluster, what: &str, holds: impl Fn(&Value) -> bool) ->
 /// Waits until the agent has programmed the gate, and has no problem.
 fn wait_well(cluster: &Cluster) -> Result<()> {
     wait_status(cluster, "the gate is open", |status| {
-        status["ports"].to_string().contains("take the gate") && status["problems"][0].is_null()
+        status["ports"].to_string().contains("use the gate") && status["problems"][0].is_null()
     })?;
     wait_client(cluster, true)
 }

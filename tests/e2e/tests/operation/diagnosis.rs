@@ -94,7 +94,7 @@ fn ways_between_nodes(cluster: &Cluster) -> Result<()> {
     for (rule, texts) in [
         (
             format!("{from} udp dport 4789"),
-            ["n2: member n1", "no overlay packet arrives from it", "rule `inet fault in"],
+            ["n2: member n1", "no overlay packets arrive from it", "rule `inet fault in"],
         ),
         (
             format!("{from} udp dport 7946"),
@@ -123,7 +123,7 @@ fn ways_between_nodes(cluster: &Cluster) -> Result<()> {
         0,
         &["netcheck"],
         1,
-        &["large overlay packets", "lower that MTU on every node"],
+        &["large overlay packets", "lower the interface MTU on every node"],
     )?;
     path("1500")?;
     wait_says(cluster, 0, &["netcheck"], 0, &["No problems"])

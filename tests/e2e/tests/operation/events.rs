@@ -36,7 +36,7 @@ fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()>
         turned_away(&cluster, cluster.node(node).at(8080))?;
     }
     task.program = Some(portolan_e2e::answers::whoami_server(&task.netns, "again", 80)?);
-    wait_told(&cluster, &[], &["service_out_of_rotation has ended after"])?;
+    wait_told(&cluster, &[], &["service_out_of_rotation cleared after"])?;
     cluster.cli(0, &["ban", "198.51.100.7", "--reason", "a test"])?;
     cluster.cli(0, &["ban", "198.51.100.8", "--jail", "sshd"])?;
     cluster.cli(0, &["node", "cordon", "n2"])?;
@@ -45,7 +45,7 @@ fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()>
         cluster
             .agent(0)?
             .log_text()?
-            .contains("service web: has lost its last healthy task for 8080/tcp")
+            .contains("service web: lost its last healthy task for 8080/tcp")
     );
 
     cluster.kill_agent(1)?;
@@ -76,7 +76,7 @@ fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()>
         &[
             "has banned 198.51.100.7 (a test)",
             "it crashed or was killed",
-            "node n2: its agent has started",
+            "node n2: its agent started",
         ],
     )?;
     ensure!(
@@ -118,7 +118,7 @@ fn a_damaged_or_unwritable_history_costs_nothing_else() -> Result<()> {
     cluster.cli(0, &["node", "cordon", "--force"])?;
     cluster.stop_agent(0, Duration::from_secs(20))?;
     cluster.start_agent(0)?;
-    wait_told(&cluster, &["--since", "10m"], &["service web: is new", "its agent has stopped"])
+    wait_told(&cluster, &["--since", "10m"], &["service web: is new", "its agent stopped"])
         .map(drop)
 }
 

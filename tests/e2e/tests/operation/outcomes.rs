@@ -95,7 +95,7 @@ fn clients_that_keep_failing_are_a_problem_and_nothing_else_is(plane: Plane) -> 
     cluster.answered_by(n1.at(8001), Protocol::Udp, "stopped")?;
     cluster.ask_from(&caller.netns, stopped, Protocol::Tcp)?;
     // By then n2 has seen that the other tasks listen.
-    let never = "port_never_opened service never: 8003/tcp is published, but nothing has listened at port 81 in never.1 on n2 yet";
+    let never = "port_never_opened service never: 8003/tcp is published, but nothing has listened on port 81 in never.1 on n2 yet";
     wait_until(PATIENCE, "a warning", || Ok((cluster.findings(0)? == [never]).then_some(())))?;
     ensure!(cluster.json(0, &["status"])?["problems"] == serde_json::json!([]));
 
@@ -107,23 +107,23 @@ fn clients_that_keep_failing_are_a_problem_and_nothing_else_is(plane: Plane) -> 
     // The client completes no handshake at these ports. At the second one, it waits long enough to ask again.
     drop_in(client, "tcp sport { 8004, 8007 }")?;
     // The window may still have a flow from before.
-    let all = " % of the new connections to service";
+    let all = " % of new connections to service";
     let mut expected = vec![
         [
             "clients_fail port 8001/tcp",
             all,
-            "they reach stopped.1 on n2, and are refused at port 80",
+            "they reach stopped.1 on n2 but are refused on port 80",
         ],
-        ["clients_fail port 8001/udp", "flows to service stopped fail", "are refused at port 80"],
-        ["clients_fail port 8002/tcp", all, "sends them to deaf.1 on n2, and gets no answer"],
-        ["clients_fail virtual address", "service stopped", "are refused at port 80"],
+        ["clients_fail port 8001/udp", "flows to service stopped fail", "are refused on port 80"],
+        ["clients_fail port 8002/tcp", all, "sends them to deaf.1 on n2 and gets no answer"],
+        ["clients_fail virtual address", "service stopped", "are refused on port 80"],
         ["port_closed service stopped", "all clients of 8001/tcp", "any more"],
         ["port_never_opened service never", "", ""],
-        ["port_never_opened port 8003/tcp", all, "are refused at port 81"],
+        ["port_never_opened port 8003/tcp", all, "are refused on port 81"],
     ];
     expected.push(match plane {
         Plane::Ebpf => {
-            ["answers_lost port 8007/tcp", "the answers of unheard.1 on n2 leave this node", ""]
+            ["answers_lost port 8007/tcp", "replies from unheard.1 on n2 leave this node", ""]
         }
         Plane::Relay => ["port_test_fails service deaf", "deaf.1 on n2 does not answer", ""],
     });

@@ -101,7 +101,7 @@ fn each_port_is_tried_on_each_node_down_to_each_task(plane: Plane) -> Result<()>
     ensure!(failures == expected, "{failures:#?}");
     let table = cluster.try_cli(1, &["verify", "--ports"])?.stdout;
     ensure!(
-        table.contains("fails at step task: web.1 on n1 does not listen at port 8005"),
+        table.contains("fails at step task: web.1 on n1 is not listening on port 8005"),
         "{table}"
     );
     ensure!(table.lines().count() < 20, "{table}");
@@ -141,7 +141,7 @@ fn a_broken_gate_and_a_task_that_answers_only_its_node_are_found() -> Result<()>
     wait_until(PATIENCE, "the test passes the gate", || {
         let (failures, all) = verify(&cluster)?;
         ensure!(failures.is_empty() && all.iter().all(|row| row["client"].is_string()), "{all:#?}");
-        Ok(cluster.cli(0, &["status"])?.contains("take the gate").then_some(()))
+        Ok(cluster.cli(0, &["status"])?.contains("use the gate").then_some(()))
     })?;
 
     saboteur(cluster.node(0), "ip", "postrouting", "oifname ptg0 drop")?;
@@ -156,7 +156,7 @@ fn a_broken_gate_and_a_task_that_answers_only_its_node_are_found() -> Result<()>
     wait_finding(
         &cluster,
         0,
-        &["10.77.0.11:8080", "reaches the node's network card", "before the gate"],
+        &["10.77.0.11:8080", "reaches the node's NIC", "before it reaches the gate"],
     )?;
     nft(cluster.node(0), "delete table ip saboteur")?;
     nft(&task.netns, "delete table ip saboteur")?;

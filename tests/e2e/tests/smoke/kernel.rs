@@ -132,7 +132,7 @@ fn through_the_gate(cluster: &Cluster) -> Result<()> {
     cluster.node(0).set_sysctl("net.ipv4.conf.eth0.forwarding", "1")?;
     cluster.node(0).run(["nft", rule])?;
     cluster.wait_for(0, "the gate is open", &["status"], |status| {
-        status["ports"].to_string().contains("take the gate")
+        status["ports"].to_string().contains("use the gate")
     })?;
     answers(cluster, 0).context("through the gate")?;
     ensure!(cluster.fast_path_counters(0)?.get("gate_flow") == Some(&8));

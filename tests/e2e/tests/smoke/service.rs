@@ -39,7 +39,7 @@ fn a_service_is_counted_has_names_and_outlives_a_task_and_a_node(plane: Plane) -
     cluster.kill_agent(2)?;
     for node in 0..2 {
         cluster.wait_for(node, "the task of n3 is avoided", &["tasks"], |all| {
-            rows(all).any(|row| row["node"] == "n3" && row["reason"] == "its node does not answer")
+            rows(all).any(|row| row["node"] == "n3" && row["reason"] == "its node is unreachable")
         })?;
     }
     take_turns(&cluster, &["a1"]).context("without n3")?;

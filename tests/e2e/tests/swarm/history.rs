@@ -44,14 +44,14 @@ fn a_crash_loop_is_an_alarm_and_stays_in_the_history() -> Result<()> {
         })
     })??;
 
-    wait_said("problems", "deaf.1 listens at 80, but not at the target port 81")?;
+    wait_said("problems", "deaf.1 listens on 80, but not on the target port 81")?;
     let tested = refused(worker, "$PORTOLAN verify --ports")?;
     ensure!(tested.contains("Fails: 8081:81/tcp of deaf: no task is healthy"), "{tested}");
 
     sh(manager, "docker service rollback -d shop && docker service rm deaf")?;
-    wait_said("events shop", "service_tasks_fail has ended")?;
+    wait_said("events shop", "service_tasks_fail cleared")?;
     ensure!(!is_down()?);
-    wait_said("events 8080", "on n3 has ended: exit code 3")?;
+    wait_said("events 8080", "on n3 exited: exit code 3")?;
     wait_said("events shop", "was rolled back in the Swarm")?;
     wait_said("events shop", "as a series of")?;
     wait_said("events deaf", "was removed")?;

@@ -74,7 +74,7 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
     unit.args(["agent", "--plane", "relay", "--key-file"]).arg(cluster.file(1, "key"));
     let mut unit = worker.spawn(unit.arg("--state-dir").arg(cluster.file(1, "state")))?;
     wait_until(PATIENCE, "the agent answers", || sh(worker, "$PORTOLAN status").map(Some))?;
-    changes_nothing(manager, INSTALL, &["an agent already runs on n2"])?;
+    changes_nothing(manager, INSTALL, &["an agent is already running on n2"])?;
     sh(worker, "$PORTOLAN leave --clean")?;
     unit.wait(PATIENCE)?;
 
@@ -85,7 +85,7 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
         iptables -A INPUT -p udp -m multiport --dports 7946,4789 -j ACCEPT && iptables -P INPUT DROP";
     sh(worker, firewall)?;
     let printed = refused(manager, INSTALL)?;
-    says(&printed, &["a firewall is in the way on n2;"])?;
+    says(&printed, &["a firewall blocks Portolan on n2;"])?;
     for command in printed.lines().filter(|line| line.starts_with("    ")) {
         sh(worker, command)?;
     }
@@ -95,7 +95,7 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
     let squatter = worker.spawn(squatter.args(["whoami", "--http", "7948"]))?.listening(7948)?;
     says(
         &refused(manager, INSTALL)?,
-        &["ready, ", "failed: ", "7948", "no new agent runs on n2;"],
+        &["ready, ", "failed: ", "7948", "the new agent is not running on n2;"],
     )?;
     drop(squatter);
     // This run finishes the installation. The outcome of encryption depends on the kernel.
@@ -108,7 +108,7 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
     cluster.lab.switch().run(["sh", "-c", cloud])?;
     says(
         &refused(manager, INSTALL)?,
-        &["no overlay packet arrives", "UDP port 4799", "a cloud's firewall"],
+        &["no overlay packets arrive", "UDP port 4799", "a cloud's firewall"],
     )?;
 
     sh(manager, "docker node update --availability drain n2")?;

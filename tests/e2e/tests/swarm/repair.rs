@@ -50,7 +50,7 @@ fn an_installation_mends_identities_and_readmits_no_removed_node() -> Result<()>
     wait_problem(&cluster, 0, "run `portolan swarm install`")?;
     let printed = sh(cluster.engine(0)?, INSTALL)?;
     ensure!(
-        printed.contains("another cluster or name from n3") && printed.contains("3 of 3"),
+        printed.contains("another cluster or node name from n3") && printed.contains("3 of 3"),
         "{printed}"
     );
     wait_members(&cluster, 2, "n1 n2 n3")?;
@@ -73,7 +73,7 @@ fn an_installation_mends_identities_and_readmits_no_removed_node() -> Result<()>
     while_stopped(&mut cluster, 2, "true")?;
     wait_problem(&cluster, 2, "choose another host name")?;
     let printed = refused(cluster.engine(0)?, INSTALL)?;
-    ensure!(printed.matches("has the host name of another node").count() == 2, "{printed}");
+    ensure!(printed.matches("has the same host name as another node").count() == 2, "{printed}");
     cluster.engine_mut(2)?.rename("n3");
     while_stopped(&mut cluster, 2, "true")?;
     wait_members(&cluster, 0, "n1 n2 n3").context("after the rename")?;
@@ -90,9 +90,9 @@ fn an_installation_mends_identities_and_readmits_no_removed_node() -> Result<()>
     })?;
     wait_problem(&cluster, 0, "run `portolan swarm install`")?;
     let printed = sh(cluster.engine(0)?, INSTALL)?;
-    ensure!(printed.contains("stays out") && printed.contains("2 of 3"), "{printed}");
+    ensure!(printed.contains("cannot join: it was removed") && printed.contains("2 of 3"), "{printed}");
     wait_members(&cluster, 1, "n1 n2")?;
-    wait_problem(&cluster, 2, "this node of the Swarm was removed")
+    wait_problem(&cluster, 2, "this Swarm node was removed")
 }
 
 #[test]

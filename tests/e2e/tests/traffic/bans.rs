@@ -127,7 +127,7 @@ fn bans_outlive_their_node_and_an_unban_outlasts_an_old_disk() -> Result<()> {
     line.extend(many.iter().map(String::as_str));
     let banned = cluster.try_cli(2, &line)?.success()?;
     ensure!(banned.stderr.contains("not confirmed: member n1"), "{}", banned.stderr);
-    ensure!(cluster.try_cli(1, &["ban", "192.0.2.1"])?.stderr.contains("holds 10000"));
+    ensure!(cluster.try_cli(1, &["ban", "192.0.2.1"])?.stderr.contains("the limit is 10000"));
     wait_until(PATIENCE, "the full table is reported", || {
         Ok(cluster.findings(1)?.iter().any(|it| it.contains("new ones are refused")).then_some(()))
     })?;

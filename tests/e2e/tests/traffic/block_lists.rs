@@ -77,7 +77,7 @@ fn a_full_list_reaches_a_node_that_was_away_and_a_refused_one_changes_nothing() 
     ensure!(added.stderr.contains("not confirmed: member n2"), "{added:?}");
     ensure!(added.stdout.contains("300000 entries; 1 of 2 nodes confirmed"), "{added:?}");
     for (name, text, fault) in
-        [("more", "192.0.2.1", "holds 300000"), ("ipsum", "<html>", "list.txt:1")]
+        [("more", "192.0.2.1", "the limit is 300000"), ("ipsum", "<html>", "list.txt:1")]
     {
         let refused = cluster.try_cli(0, &["ban", "--list", name, "-f", &file(&cluster, text)?])?;
         ensure!(refused.stderr.contains(fault), "{refused:?}");
@@ -108,7 +108,7 @@ fn each_address_of_a_node_is_exempt_and_a_ban_of_its_network_warns() -> Result<(
         Ok(banned.stderr.contains("belongs to the cluster").then_some(()))
     })?;
     let banned = cluster.try_cli(0, &["ban", "203.0.113.0/24"])?.success()?;
-    ensure!(banned.stderr.contains("203.0.113.0/25, a network of node n2"), "{banned:?}");
+    ensure!(banned.stderr.contains("203.0.113.0/25, one of node n2's networks"), "{banned:?}");
 
     // `sudo` removes the variable, as `env -u` does.
     let over_ssh = format!(
@@ -123,6 +123,6 @@ fn each_address_of_a_node_is_exempt_and_a_ban_of_its_network_warns() -> Result<(
         "-c",
         &over_ssh,
     ])?;
-    ensure!(output.stdout.contains("198.51.100.7, from which you are logged in"), "{output:?}");
+    ensure!(output.stdout.contains("198.51.100.7, the address you are logged in from"), "{output:?}");
     Ok(())
 }

@@ -32,7 +32,7 @@ pub(crate) fn check(scene: Scene, flows: &Flows, prober: &mut Prober) -> Result<
             let is_dockers = state.is_swarm() && state.has(name, Setting::HostMode);
             state.services[&name].has_limit() && !is_dockers
         };
-        // The fast path and the relay count separately (docs/edge-cases.md#how-limits-count).
+        // The fast path and the relay count separately (docs/edge-cases.md#how-limits-are-counted).
         allowed.has_one_plane()
             && matches!(route.group(), Some(Group::Friends | Group::Vpn))
             && route.entry().is_some()

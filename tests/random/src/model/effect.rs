@@ -260,7 +260,7 @@ impl State {
                 id.service() == *name && id.node() != 0 && !self.nodes[id.node()].is_drained
             })
         };
-        // A new worker relies on the signers for the floating address (docs/security.md#while-the-signers-are-away).
+        // A new worker relies on the signers for the floating address (docs/security.md#while-the-signers-are-unreachable).
         node != 0
             || self.services.keys().all(has_copy)
                 && !(self.has_new_worker && self.floating().is_some())

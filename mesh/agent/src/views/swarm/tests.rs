@@ -206,5 +206,5 @@ fn advice_fits_an_agent_that_is_a_service() {
     let mut facts = Facts { deployment: Deployment::Service, ..testing::facts() };
     let (clone, at) = (portolan_model::NodeId::of_name("n2"), "10.77.0.9:7946".parse().unwrap());
     Arc::make_mut(&mut facts.cx.view).namesakes.insert(clone, at);
-    assert!(facts.status().problems[1].ends_with("give it a host name of its own"));
+    assert!(facts.status().problems[1].ends_with("give it a unique host name"));
 }

@@ -157,7 +157,7 @@ pub(super) fn goes_on_and_off(shop: &mut Shop) -> Result<()> {
     // An agent that leaves returns its pairs to clear text, and the next one encrypts them again.
     shop.cluster.stop_agent(1, Duration::from_mins(1))?;
     ensure!(bench.is_readable(shop)?);
-    shop.say(&shop.cluster.wait_problem(0, "in clear text between n1 and n2")?);
+    shop.say(&shop.cluster.wait_problem(0, "unencrypted between n1 and n2")?);
     shop.cluster.start_agent(1)?;
     shop.cluster.wait_ready()?;
     is_whole(shop)?;
@@ -179,11 +179,11 @@ pub(super) fn names_the_nodes_without_agents(shop: &mut Shop) -> Result<()> {
         shop.cluster.bpf_dir(1).display()
     );
     sh(shop.cluster.engine(1)?, &boot)?;
-    let problem = shop.cluster.wait_problem(0, "networks passes between n1 and n2")?;
+    let problem = shop.cluster.wait_problem(0, "networks carry no traffic between n1 and n2")?;
     shop.say(&problem);
     ensure!(shop.sql("client", "select 1").is_err(), "silence leads to clear text");
     let refusal = shop.cluster.try_cli(0, &["encryption", "off", "--docker"])?.stderr;
-    ensure!(refusal.contains("node n2: its agent is away"), "{refusal}");
+    ensure!(refusal.contains("node n2: its agent is unreachable"), "{refusal}");
     switch(shop, "off --docker --force")?;
     wait_until(PATIENCE, "the database answers", || shop.sql("client", "select 1").map(Some))
         .map(drop)

@@ -44,7 +44,7 @@ fn a_client_reaches_a_task_at_home_through_a_cloud_node() -> Result<()> {
 
     let refusal = cluster.try_cli(1, &["encryption", "off"])?.stderr;
     ensure!(
-        refusal.contains("node n3: no plain overlay packet")
+        refusal.contains("node n3: no unencrypted overlay packet")
             && refusal.contains("nothing has changed"),
         "{refusal}"
     );
@@ -65,8 +65,8 @@ fn a_client_reaches_a_task_at_home_through_a_cloud_node() -> Result<()> {
     let _local = cluster.whoami("web4", 3, "web")?;
     cluster.wait_for(3, "the pair without a path", &["status"], |status| {
         let problems = status["problems"].to_string();
-        problems.contains("node n3: it does not answer")
-            && problems.contains("they have no path to each other")
+        problems.contains("node n3: it is unreachable")
+            && problems.contains("they cannot reach each other")
     })?;
     println!("{}", cluster.cli(3, &["status"])?);
     let own =

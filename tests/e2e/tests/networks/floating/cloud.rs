@@ -97,7 +97,7 @@ fn the_example_for_hetzner_moves_an_address_and_its_failure_shows() -> Result<()
     ensure!(
         row["problems"]
             .to_string()
-            .contains(&format!("node n{}: address_command fails", second + 1)),
+            .contains(&format!("node n{}: address_command failed", second + 1)),
         "{row:#}"
     );
     ensure!(

@@ -45,7 +45,7 @@ fn an_address_follows_the_tasks_of_ports_in_host_mode(plane: Plane) -> Result<()
 
     // The address stays with the service that declares it.
     let _mail = cluster.whoami("m3", third, "mail")?;
-    let problem = cluster.wait_problem(first, "port 8025/tcp of service mail is dead there")?;
+    let problem = cluster.wait_problem(first, "port 8025/tcp of service mail is unreachable there")?;
     ensure!(problem.contains(&V4.to_string()) && cluster.holders(V4)? == [second], "{problem}");
     let both = cluster.whoami("p3", third, "proxy")?;
     wait_holders(&cluster, V4, &[third])?;
@@ -72,7 +72,7 @@ fn an_address_leaves_a_node_that_has_lost_its_default_route() -> Result<()> {
     let (to, took) = cluster.wait_moved(V4, from, Instant::now())?;
     ensure!(took.as_secs() < 4, "{took:?}");
     cluster.wait_address(to, V4, |row| row["moved"]["reason"] == "no_route")?;
-    cluster.wait_problem(to, &format!("node n{}: it has lost its default route", from + 1))?;
+    cluster.wait_problem(to, &format!("node n{}: it lost its default route", from + 1))?;
     sh(cluster.node(from), &route)?;
     cluster.wait_no_problem(to)?;
     ensure!(cluster.wait_holder(V4)? == to);

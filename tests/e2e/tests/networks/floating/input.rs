@@ -23,9 +23,9 @@ fn a_wrong_address_is_refused_and_changes_nothing() -> Result<()> {
     for (arguments, code, words) in [
         (&*v4, 1, &*answered),
         (&*v6, 1, &*answered),
-        ("192.0.2.100", 1, "no node has a working link in its subnet; choose"),
+        ("192.0.2.100", 1, "no node has a working interface in its subnet; choose"),
         ("10.77.0.12", 1, "it is the address of node n2"),
-        ("10.77.0.150", 1, "node n2: link eth0 has it already"),
+        ("10.77.0.150", 1, "node n2: interface eth0 already has it"),
         ("10.77.0.1", 1, "it is the default gateway"),
         ("10.77.0.255", 1, "broadcast address of 10.77.0.0/24"),
         ("10.208.7.7", 1, "inside the overlay network ingress"),
@@ -33,7 +33,7 @@ fn a_wrong_address_is_refused_and_changes_nothing() -> Result<()> {
         ("10.77.0.200 --mode routed", 1, "use mode arp"),
         ("10.77.0.200 --mode command", 1, "no node has an address_command"),
         ("10.77.0.200/24", 2, "without a prefix length"),
-        ("224.0.0.18", 2, "not an address that other machines can dial"),
+        ("224.0.0.18", 2, "not an address that other machines can connect to"),
     ] {
         refuses(&cluster, &format!("address add {arguments}"), code, words)?;
     }
@@ -49,7 +49,7 @@ fn a_wrong_address_is_refused_and_changes_nothing() -> Result<()> {
         &cluster,
         &format!("apply -f {}", file.display()),
         2,
-        "no address to which it applies",
+        "no address for it to apply to",
     )?;
     ensure!(
         cluster.json(1, &["addresses"])? == json!([])

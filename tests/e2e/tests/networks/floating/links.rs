@@ -179,9 +179,9 @@ fn an_address_of_a_second_subnet_moves_on_the_link_that_the_operator_names() -> 
         sh(&cluster.client, "ip address add 192.0.2.1/24 dev eth0")?;
         on_nodes(cluster, &format!("ip route add default via {}", cluster.client.ipv4()))
     })?;
-    refuses(&scene.cluster, "address add 192.0.2.101", 1, "name the link with --link")?;
-    refuses(&scene.cluster, "address add 192.0.2.101 --link eth7", 1, "has a working link eth7")?;
-    refuses(&scene.cluster, "address add 192.0.2.101 --link a/b", 2, "not the name of a link")?;
+    refuses(&scene.cluster, "address add 192.0.2.101", 1, "name the interface with --link")?;
+    refuses(&scene.cluster, "address add 192.0.2.101 --link eth7", 1, "has a working interface eth7")?;
+    refuses(&scene.cluster, "address add 192.0.2.101 --link a/b", 2, "not an interface name")?;
     moves_in_time(scene, |_, _| Ok(()))
 }
 
@@ -209,7 +209,7 @@ fn a_machine_that_takes_the_address_later_is_named_and_the_holder_defends_it() -
         &intruder,
         &format!("ip address add {V4}/24 dev eth0; ip address add {V6}/64 dev eth0 nodad"),
     )?;
-    let named = format!("the machine {} has it too", mac(&intruder)?);
+    let named = format!("the machine {} also has this address", mac(&intruder)?);
     for (ip, holder) in [V4, V6].into_iter().zip(holders) {
         cluster.wait_address(1 - holder, ip, |row| row["problems"].to_string().contains(&named))?;
         ensure!(cluster.holders(ip)? == [holder]);

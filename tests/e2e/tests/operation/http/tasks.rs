@@ -64,7 +64,7 @@ fn tasks_that_outlive_the_state_stay_attached_until_they_are_removed() -> Result
     ensure!(has()?, "{row}");
     agent.begin_anew()?;
     let status = agent.ask("GET", "/v1/status", &Value::Null)?.ok()?;
-    ensure!(has()? && status.to_string().contains("has lost its state"), "{status}");
+    ensure!(has()? && status.to_string().contains("lost its state"), "{status}");
     let id = row["id"].as_str().context("no id")?;
     agent.ask("DELETE", &format!("/v1/tasks/{id}"), &Value::Null)?.ok()?;
     wait_until(PATIENCE, "the orphan is detached", || Ok((!has()?).then_some(())))?;

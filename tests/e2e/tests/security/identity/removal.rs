@@ -41,7 +41,7 @@ fn a_removed_node_is_refused_by_all_and_stays_out() -> Result<()> {
     let filter = cluster.node(1).run(["nft", "list ruleset"])?.stdout;
     ensure!(filter.contains(&cluster.node(2).ipv4().to_string()), "{filter}");
     let before = identity_file(&cluster, 2)?;
-    refuses(&cluster, 1, &["node", "remove", "n3"], "this node is no signer")?;
+    refuses(&cluster, 1, &["node", "remove", "n3"], "this node is not a signer")?;
     refuses(&cluster, 0, &["node", "remove", "n9"], "there is no node 'n9'")?;
     refuses(&cluster, 0, &["node", "remove", "n1"], "cannot remove or demote itself")?;
 
@@ -79,7 +79,7 @@ fn a_removed_node_is_refused_by_all_and_stays_out() -> Result<()> {
     // The used token admits no new key either. A new token does.
     cluster.kill_agent(2)?;
     fs::remove_dir_all(cluster.file(2, "state"))?;
-    does_not_start(&mut cluster, 2, &["--join-token", &used], "was used before")?;
+    does_not_start(&mut cluster, 2, &["--join-token", &used], "was already used")?;
     restore_disk(&cluster, 2, &before)?;
     join(&mut cluster, 2, 0)?;
     (0..4).try_for_each(|node| wait_members(&cluster, node, "n1 n2 n3 n4"))

@@ -35,16 +35,16 @@ fn a_founder_that_has_lost_its_identity_uses_the_copy_or_says_so() -> Result<()>
         cluster.kill_agent(0)?;
         damaged.map_or_else(|| fs::remove_file(&file), |text| fs::write(&file, text))?;
         cluster.start_agent_with(0, &["--new-cluster"])?;
-        cluster.wait_problem(0, "its copy took its place")?;
+        cluster.wait_problem(0, "using its backup copy instead")?;
         wait_members(&cluster, 0, "n1 n2")?;
         ensure!(identity_file(&cluster, 0)? == text);
     }
 
     wipe(&mut cluster, 0)?;
     cluster.start_agent_with(0, &["--new-cluster"])?;
-    cluster.wait_problem(0, "has founded a cluster of its own")?;
+    cluster.wait_problem(0, "created a new cluster")?;
     let status = cluster.json(0, &["status"])?;
-    ensure!(status["not_ready"].to_string().contains("a cluster of its own"), "{status:#}");
+    ensure!(status["not_ready"].to_string().contains("created a new cluster"), "{status:#}");
 
     // The remedy, where no other signer is left.
     ensure!(cluster.try_cli(0, &["leave", "--clean"])?.stderr.is_empty());
@@ -77,16 +77,16 @@ fn signers_that_demote_each_other_say_so_until_a_token_decides() -> Result<()> {
     let mut cluster = founded("id-split", 2, 2)?;
     cluster.cli(0, &["node", "promote", "n2"])?;
     split(&cluster, &[0], &[1])?;
-    refuses(&cluster, 0, &["node", "demote", "n2"], "does not answer")?;
+    refuses(&cluster, 0, &["node", "demote", "n2"], "is unreachable")?;
     for (node, other) in [(0, "n2"), (1, "n1")] {
         cluster.cli(node, &["node", "demote", other, "--force"])?;
     }
     cluster.lab.heal_all()?;
     cluster.wait_problem(
         0,
-        "n2 reject some of each other's admissions and removals; the signers here: n1",
+        "n2 reject some of each other's admissions and removals; this node's signers: n1",
     )?;
-    cluster.wait_problem(1, "the signers here: n2")?;
+    cluster.wait_problem(1, "this node's signers: n2")?;
 
     cluster.kill_agent(1)?;
     join(&mut cluster, 1, 0)?;

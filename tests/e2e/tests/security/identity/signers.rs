@@ -26,7 +26,7 @@ fn a_removed_signer_leaves_only_the_named_admissions() -> Result<()> {
         "{removed:#}"
     );
     join(&mut cluster, 4, 1)?;
-    cluster.wait_problem(3, "admission is not valid any more")?;
+    cluster.wait_problem(3, "admission is no longer valid")?;
     cluster.lab.heal_all()?;
     cluster.wait_problem(1, "this node was removed")?;
     for node in [0, 2] {

@@ -27,7 +27,7 @@ fn one_command_moves_a_cluster_under_load() -> Result<()> {
     refuses(&cluster, 0, &["join-token", "--quiet"], "`portolan identity on`")?;
 
     cluster.kill_agent(2)?;
-    refuses(&cluster, 0, &["identity", "on"], "node n3 is away")?;
+    refuses(&cluster, 0, &["identity", "on"], "node n3 is unreachable")?;
     ensure!(cluster.json(1, &["identity"])?["cluster"].is_null());
     cluster.start_agent(2)?;
     cluster.wait_ready()?;

@@ -12,7 +12,7 @@ use super::{
     wait_members,
 };
 
-const SPENT: &str = "was used before, has expired or was revoked";
+const SPENT: &str = "was already used, has expired or was revoked";
 
 #[test]
 fn a_token_is_all_that_one_node_needs() -> Result<()> {
@@ -131,7 +131,7 @@ fn secrets_are_in_no_log_page_or_support_file() -> Result<()> {
         }
     }
     // The configuration shows that there is a token, and a field without content in place of its bytes.
-    for part in ["admitted_by", "secret: ", "portolan_identity_required 1", "has its admission"] {
+    for part in ["admitted_by", "secret: ", "portolan_identity_required 1", "has been admitted"] {
         ensure!(shown.contains(part), "{part} is missing");
     }
     ensure!(!shown.contains("Secret("), "the bytes of a secret are shown");

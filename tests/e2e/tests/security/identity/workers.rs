@@ -35,7 +35,7 @@ fn a_restricted_worker_is_refused_and_serves_on_without_signers() -> Result<()> 
     let restrict = ["identity", "restrict", "on"];
     refuses(&cluster, 1, &restrict, NEEDS_MANAGER)?;
     refuses(&cluster, 0, &restrict, "service web: worker n2 declares it")?;
-    refuses(&cluster, 0, &restrict, "exemption of 192.0.2.9/32: worker n2 has made it")?;
+    refuses(&cluster, 0, &restrict, "exemption of 192.0.2.9/32: made by worker n2")?;
     cluster.apply(0, WEB)?;
     cluster.cli(0, &["ban", "--exempt", "192.0.2.9"])?;
     ensure!(cluster.cli(0, &restrict)?.contains("all members have confirmed"));
