@@ -91,7 +91,7 @@ impl Shown {
                 return match self.format {
                     Format::Json => json(&TraceLine::Lost { packets }),
                     Format::Table => print(&format!(
-                        "the trace could not keep up; packets missed: {packets}\n"
+                        "the trace could not keep up and missed {packets} of the packets\n"
                     )),
                 };
             }

@@ -50,7 +50,7 @@ fn the_next_connection_is_shown_to_its_end() {
         "{}",
         lines[0]
     );
-    assert_eq!(lines[2], "7 packets are missing: the trace could not keep up");
+    assert_eq!(lines[2], "the trace could not keep up and missed 7 of the packets");
     assert!(!ran.stdout.contains("10.0.0.5:1 ") && !ran.stdout.contains("10.0.0.5:3 "));
     for note in [
         "(the fast path serves *:8080/tcp of web)",

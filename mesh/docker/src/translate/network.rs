@@ -107,7 +107,7 @@ fn name(network: &DockerNetwork, findings: &mut Vec<Finding>) -> Option<NetworkN
     match network.name.parse::<NetworkName>() {
         Ok(name) if name.as_str() != INGRESS_NETWORK => Some(name),
         Ok(_) => {
-            let message = "the network ingress is built in";
+            let message = "the ingress network is built in";
             let remedy = "create it under another name";
             findings.push(Finding::new(None, &source, "", message, remedy));
             None

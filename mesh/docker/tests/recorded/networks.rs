@@ -99,7 +99,7 @@ fn a_network_without_a_subnet_or_of_a_reserved_name_is_told() {
     let wanted = wanted(&engine);
     let told = diagnostics(&wanted).join("\n");
     assert!(told.contains("network front: it has no IPv4 subnet; create it with --subnet"));
-    assert!(told.contains("network ingress: the network ingress is built in"));
+    assert!(told.contains("network ingress: the ingress network is built in"));
     assert_eq!(wanted.networks.len(), 1);
 }
 
