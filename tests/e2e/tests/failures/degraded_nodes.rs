@@ -281,7 +281,10 @@ fn a_firewall_that_drops_gossip_is_named_with_the_command_that_opens_the_port() 
     // Each node reports what it notices, but only n1's firewall has to change.
     let noticed = [
         (0, format!("member n2 ({n2}): no gossip arrives from it over UDP; ")),
-        (1, format!("member n1 ({}): it does not accept TCP connections from this node", n1.ipv4())),
+        (
+            1,
+            format!("member n1 ({}): it does not accept TCP connections from this node", n1.ipv4()),
+        ),
     ];
     for (node, problem) in &noticed {
         cluster.wait_problem(*node, problem)?;
@@ -343,8 +346,7 @@ fn an_nft_that_is_missing_crashes_or_lacks_tproxy_is_named() -> Result<()> {
     install("kill -ABRT $$")?;
     cluster.wait_problem(0, "cannot program the packet filter: nft failed (signal: 6")?;
     install(r#"rules=$(cat); case $rules in *tproxy*) exit 3 ;; esac; echo "$rules" | nft "$@""#)?;
-    cluster
-        .wait_problem(0, "nft failed (exit status: 3); install the kernel module nft_tproxy")?;
+    cluster.wait_problem(0, "nft failed (exit status: 3); install the kernel module nft_tproxy")?;
     cluster.apply(0, "services: {web: {ports: ['8080:80']}}\n")?;
     let _task = cluster.whoami("a1", 0, "web")?;
     cluster.wait_served("web", 1)?;

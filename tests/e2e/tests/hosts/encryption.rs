@@ -88,7 +88,10 @@ fn public_addresses_are_encrypted() -> Result<()> {
     form_swarm(&cluster, addresses)?;
 
     let preview = prints(&cluster, "auto --dry-run", "would get an agent")?;
-    ensure!(preview.contains("does not support WireGuard") != has_wireguard(&cluster)?, "{preview}");
+    ensure!(
+        preview.contains("does not support WireGuard") != has_wireguard(&cluster)?,
+        "{preview}"
+    );
     let left = sh(cluster.engine(0)?, "ls /sys/fs/bpf")?;
     ensure!(
         preview.matches("with the fast path").count() == 2 && !left.contains("portolan"),

@@ -39,7 +39,10 @@ fn a_real_swarm_keeps_its_mesh_and_gets_the_fast_path_before_it() -> Result<()> 
     cluster.wait_served("web", 1)?;
     served(&cluster, "the fast path", |seen| seen == client)?;
     let log = cluster.agent(0)?.log_text()?;
-    ensure!(!log.contains("in use by another process on this node"), "Docker's ports count as failures: {log}");
+    ensure!(
+        !log.contains("in use by another process on this node"),
+        "Docker's ports count as failures: {log}"
+    );
     println!("\nplane: ebpf before Swarm's");
     are_served(&cluster, &unwanted, 8081, "the fast path applies a list", [true, false])?;
     // The example of Docker's documentation.

@@ -72,7 +72,9 @@ fn a_dry_run_changes_nothing_and_only_takes_the_named_services() -> Result<()> {
     wait_taken(&cluster, &["late", "two"])?;
     sh(manager, &format!("{install} --all"))?;
     ensure!(
-        sh(manager, "$PORTOLAN swarm uninstall --dry-run")?.matches("would have its agent removed").count()
+        sh(manager, "$PORTOLAN swarm uninstall --dry-run")?
+            .matches("would have its agent removed")
+            .count()
             == 3
     );
     wait_taken(&cluster, &["late", "one", "other", "two"])

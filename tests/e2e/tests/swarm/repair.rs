@@ -90,7 +90,10 @@ fn an_installation_mends_identities_and_readmits_no_removed_node() -> Result<()>
     })?;
     wait_problem(&cluster, 0, "run `portolan swarm install`")?;
     let printed = sh(cluster.engine(0)?, INSTALL)?;
-    ensure!(printed.contains("cannot join: it was removed") && printed.contains("2 of 3"), "{printed}");
+    ensure!(
+        printed.contains("cannot join: it was removed") && printed.contains("2 of 3"),
+        "{printed}"
+    );
     wait_members(&cluster, 1, "n1 n2")?;
     wait_problem(&cluster, 2, "this Swarm node was removed")
 }

@@ -123,6 +123,9 @@ fn each_address_of_a_node_is_exempt_and_a_ban_of_its_network_warns() -> Result<(
         "-c",
         &over_ssh,
     ])?;
-    ensure!(output.stdout.contains("198.51.100.7, the address you are logged in from"), "{output:?}");
+    ensure!(
+        output.stdout.contains("198.51.100.7, the address you are logged in from"),
+        "{output:?}"
+    );
     Ok(())
 }

@@ -45,7 +45,8 @@ fn an_address_follows_the_tasks_of_ports_in_host_mode(plane: Plane) -> Result<()
 
     // The address stays with the service that declares it.
     let _mail = cluster.whoami("m3", third, "mail")?;
-    let problem = cluster.wait_problem(first, "port 8025/tcp of service mail is unreachable there")?;
+    let problem =
+        cluster.wait_problem(first, "port 8025/tcp of service mail is unreachable there")?;
     ensure!(problem.contains(&V4.to_string()) && cluster.holders(V4)? == [second], "{problem}");
     let both = cluster.whoami("p3", third, "proxy")?;
     wait_holders(&cluster, V4, &[third])?;

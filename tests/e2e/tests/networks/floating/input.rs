@@ -45,12 +45,7 @@ fn a_wrong_address_is_refused_and_changes_nothing() -> Result<()> {
     )?;
     refuses(&cluster, &format!("apply -f {}", file.display()), 1, &answered)?;
     fs::write(&file, "services: {web: {x-portolan: {address_mode: routed}}}")?;
-    refuses(
-        &cluster,
-        &format!("apply -f {}", file.display()),
-        2,
-        "no address for it to apply to",
-    )?;
+    refuses(&cluster, &format!("apply -f {}", file.display()), 2, "no address for it to apply to")?;
     ensure!(
         cluster.json(1, &["addresses"])? == json!([])
             && cluster.json(0, &["services"])? == json!([])

@@ -180,7 +180,12 @@ fn an_address_of_a_second_subnet_moves_on_the_link_that_the_operator_names() -> 
         on_nodes(cluster, &format!("ip route add default via {}", cluster.client.ipv4()))
     })?;
     refuses(&scene.cluster, "address add 192.0.2.101", 1, "name the interface with --link")?;
-    refuses(&scene.cluster, "address add 192.0.2.101 --link eth7", 1, "has a working interface eth7")?;
+    refuses(
+        &scene.cluster,
+        "address add 192.0.2.101 --link eth7",
+        1,
+        "has a working interface eth7",
+    )?;
     refuses(&scene.cluster, "address add 192.0.2.101 --link a/b", 2, "not an interface name")?;
     moves_in_time(scene, |_, _| Ok(()))
 }
