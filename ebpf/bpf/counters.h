@@ -43,7 +43,7 @@ COUNTER(TO_GATE, "to_gate", "left to the kernel: the flow goes through the firew
 COUNTER(FOREIGN, "foreign", "left to the kernel: the flow belongs to Swarm's mesh or the relay, or a local container started it")
 COUNTER(MARTIAN, "martian", "left to the kernel: it rejects packets with this source or destination on this interface")
 COUNTER(FROM_CONTAINER, "from_container", "left to the kernel: the client is a local container; the gate or the relay replaces its address with the node's")
-COUNTER(PASSED_ON, "passed_on", "forwarded to the floating address's owner: a router has not noticed that the address moved")
+COUNTER(PASSED_ON, "passed_on", "forwarded to the floating address's holder: a router has not noticed that the address moved")
 COUNTER(MOVED_FLOW, "moved_flow", "this node learned a flow from the task's reply, because the flow started on another node or during a flood")
 COUNTER(DROP_BANNED, "drop_banned", "dropped: the client is banned")
 COUNTER(DROP_LIMITED, "drop_limited", "dropped: the client reached its client_connections or client_rate limit")

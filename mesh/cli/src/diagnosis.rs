@@ -94,7 +94,7 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     }
     sides(text, explained);
     entrances::restrictions(text, &explained.nodes);
-    let way = if explained.encrypted { "through WireGuard" } else { "in clear text" };
+    let way = if explained.encrypted { "through WireGuard" } else { "unencrypted" };
     let _ = writeln!(text, "\nPortolan carries its traffic between nodes {way}");
     for rules in &explained.rules {
         let [from, to] = [&rules.from, &rules.to].map(|list| match list.as_deref() {

@@ -58,7 +58,7 @@ pub(super) fn given_back(before: &DesiredState, after: &DesiredState) -> Vec<Str
             })
             .collect();
         format!(
-            "service {} goes back to Docker and loses all Portolan features{addresses}",
+            "service {} goes back to Docker and loses the features that need Portolan to serve it{addresses}",
             it.service.name
         )
     })

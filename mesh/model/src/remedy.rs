@@ -92,7 +92,7 @@ remedies! {
         REPAIR;
     CompareIdentitiesAndKeys = "compare `portolan identity` and `portolan keys` with those of a member",
         REPAIR;
-    AdmitPeer = "`portolan status` on that node shows how to get one",
+    AdmitPeer = "`portolan status` on that node shows how to get it admitted",
         REPAIR;
     CheckManager = "run `portolan status` on a manager for details",
         "if the managers' agents are running, run `portolan swarm install` on a manager";

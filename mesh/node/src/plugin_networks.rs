@@ -64,7 +64,7 @@ pub enum DockerDriverError {
     )]
     NoNetwork(String),
     #[error(
-        "no node has declared a network with subnet {subnet}; let the agent follow this Docker engine with --docker, and in a Swarm, the managers' engines too"
+        "no node has declared a network with subnet {subnet}; have the agent watch this Docker engine with --docker; in a Swarm, do the same on the managers"
     )]
     NotDeclared { subnet: Ipv4Network },
     #[error("network {network} cannot be used: {problem}")]

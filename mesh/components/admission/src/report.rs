@@ -214,7 +214,7 @@ fn problems(own: &Credentials, behind: &[String]) -> Vec<Problem> {
     }
     let moving = (own.stage < Stage::Required).then(|| {
         let observed =
-            "the move to identities has not finished, so the shared key is still accepted";
+            "the switch to identities has not finished, so the shared key is still accepted";
         Problem::of_node(Code::IdentityMoveUnfinished, observed).remedy(format!(
             "start the unreachable agents, or remove those nodes; not confirmed: {}",
             behind.join(", ")

@@ -6,11 +6,11 @@ use crate::report::Report;
 
 base::define_metrics! {
     ADDRESS_HOLDERS = Gauge "portolan_address_holders" ["address", "mode"]
-        "Nodes that own the floating address, as this node sees it.";
+        "Nodes that hold the floating address, as this node sees it.";
     ADDRESS_HELD = Gauge "portolan_address_held" ["address"]
         "1 while this node owns the floating address.";
     ADDRESS_MOVED = Gauge "portolan_address_last_move_timestamp_seconds" ["address", "holder", "reason"]
-        "When the floating address moved to its current owner, and why.";
+        "When the floating address moved to its current holder, and why.";
     ADDRESS_PROBLEMS = Gauge "portolan_address_problems" ["address"]
         "Problems with the floating address, such as a failing command.";
 }

@@ -76,7 +76,7 @@ impl Forwarding {
         let (stopping, stopping_tasks) = watch::channel(BTreeSet::new());
         if inputs.docker.is_some() {
             let task = stopping_tasks::follow(inputs.clone(), stopping, tasks.ends());
-            tasks.add("the IPVS weights", task);
+            tasks.add("the IPVS weight updater", task);
             tasks.add(
                 VIPS_TASK,
                 docker_vips::follow(

@@ -20,7 +20,7 @@ impl Tables {
         let keeper = Arc::new(Keeper::of_node());
         let tables = Self(Arc::clone(&keeper));
         let ends = tasks.ends();
-        tasks.add("the nftables tables", async move {
+        tasks.add("the nftables table keeper", async move {
             keeper.start(report).context("cannot start a thread")?;
             ends.cancelled().await;
             Ok(())
