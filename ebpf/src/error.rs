@@ -73,6 +73,23 @@ impl EbpfError {
     }
 }
 
+/// Repeats a program's load that a signal interrupted. The verifier gives up with `EAGAIN` whenever a signal is pending, such as
+/// the `SIGCHLD` of an `nft` that another thread ran.
+pub(crate) fn until_uninterrupted(
+    mut load: impl FnMut() -> Result<(), EbpfError>,
+) -> Result<(), EbpfError> {
+    const ATTEMPTS: usize = 10;
+
+    for _ in 1..ATTEMPTS {
+        match load() {
+            Err(EbpfError::Refused { source, .. })
+                if source.kind() == io::ErrorKind::WouldBlock => {}
+            result => return result,
+        }
+    }
+    load()
+}
+
 /// Converts the result of loading a program. Keeps only the reason of the verifier's long log.
 pub(crate) fn verified(program: &str, loaded: Result<(), ProgramError>) -> Result<(), EbpfError> {
     if let Err(ProgramError::LoadError { io_error, verifier_log }) = loaded {
@@ -131,6 +148,25 @@ mod tests {
         assert!(names_btf(dir.path()) && !names_btf(&dir.path().join("unmounted")));
         std::fs::create_dir_all(dir.path().join("btf/vmlinux")).unwrap();
         assert!(!names_btf(dir.path()));
+    }
+
+    #[test]
+    fn only_an_interrupted_load_is_repeated() {
+        let load = |errno: i32, failures: usize| {
+            let mut attempts = 0;
+            let result = until_uninterrupted(|| {
+                attempts += 1;
+                if attempts > failures {
+                    return Ok(());
+                }
+                let source = io::Error::from_raw_os_error(errno);
+                Err(EbpfError::Refused { program: "from_task".into(), why: String::new(), source })
+            });
+            (result.is_ok(), attempts)
+        };
+        assert_eq!(load(libc::EAGAIN, 3), (true, 4));
+        assert_eq!(load(libc::EAGAIN, usize::MAX), (false, 10));
+        assert_eq!(load(libc::EACCES, 1), (false, 1));
     }
 
     #[test]

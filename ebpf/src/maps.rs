@@ -16,7 +16,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use crate::{
     ABSENT, EbpfError, NO_FETCH, OBJECT, SOCKETS,
-    error::{Doing, verified},
+    error::{Doing, until_uninterrupted, verified},
     layout::{
         Address, BackendCounters, BackendLabel, BackendValue, Chunk, ChunkKey, Client, ClientKey,
         ConnectTimesValue, Floating, Flow, FrontendKey, FrontendLabel, FrontendValue, HeldCounts,
@@ -119,13 +119,15 @@ pub(crate) fn load(object: &[u8], dir: &Path, sizes: &[(&str, u32)]) -> Result<E
     let mut object = object.doing("load the programs")?;
     // In a fixed order, so that each attempt reports the same error.
     for (name, program) in object.programs_mut().collect::<BTreeMap<_, _>>() {
-        let result = match program {
-            Program::SchedClassifier(program) => program.load(),
-            Program::CgroupSockAddr(program) => program.load(),
-            Program::SockOps(program) => program.load(),
-            _ => Err(aya::programs::ProgramError::UnexpectedProgramType),
-        };
-        verified(name, result)?;
+        until_uninterrupted(|| {
+            let result = match program {
+                Program::SchedClassifier(program) => program.load(),
+                Program::CgroupSockAddr(program) => program.load(),
+                Program::SockOps(program) => program.load(),
+                _ => Err(aya::programs::ProgramError::UnexpectedProgramType),
+            };
+            verified(name, result)
+        })?;
     }
     Ok(object)
 }
