@@ -331,7 +331,7 @@ fn sockets_and_names_have_their_lengths() {
     let long = "x".repeat(108);
     let found = problems(&format!("insecure = true\nsocket = '/{long}'\nname = '{long}'"));
     assert!(found[0].contains("is longer than 63 characters"), "{found:?}");
-    assert!(found[1].contains("at most 107"), "{found:?}");
+    assert!(found[1].contains("limited to 107"), "{found:?}");
     let lines = problems("insecure = true\ncluster = \"a\\nb\"");
     assert!(!lines[0].contains('\n'), "{lines:?}");
 }

@@ -212,7 +212,7 @@ fn a_name_is_reported_only_if_it_has_never_matched() {
     assert_eq!(world.problems(), "");
     world.declare("db", Some("amdin"));
     world.wait(START_TIMEOUT);
-    assert!(world.problems().ends_with("of that name; did you mean admin?"));
+    assert!(world.problems().ends_with("with that name; did you mean admin?"));
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn a_stack_file_goes_before_labels_whichever_came_first() {
         assert_eq!(node.snapshot().find_service("web").unwrap().tasks.len(), 1);
     }
     let findings: Vec<_> = nodes[1].docker_findings().collect();
-    assert!(findings[0].text.contains("of container web.1.t1 count"), "{findings:?}");
+    assert!(findings[0].text.contains("of container web.1.t1 apply"), "{findings:?}");
     let again = nodes[0].apply(&stack(&[("web", 9090)]), false, NOW).unwrap();
     assert_eq!((again.over_labels.len(), again.unchanged.len()), (0, 2));
 
