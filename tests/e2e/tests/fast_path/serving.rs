@@ -392,7 +392,7 @@ fn a_new_table_size_waits_until_no_flow_is_lost() -> Result<()> {
     is_seen_itself(&cluster, 0)?;
     let status = cluster.json(0, &["status"])?;
     let mut problems = status["problems"].as_array().into_iter().flatten();
-    ensure!(problems.any(|p| p.as_str().is_some_and(|p| p.contains("not for 2048"))), "{status:#}");
+    ensure!(problems.any(|p| p.as_str().is_some_and(|p| p.contains("flows, not 2048"))), "{status:#}");
     Ok(())
 }
 

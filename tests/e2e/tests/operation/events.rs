@@ -74,7 +74,7 @@ fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()>
         &cluster,
         &[],
         &[
-            "has banned 198.51.100.7 (a test)",
+            "banned 198.51.100.7 (a test)",
             "it crashed or was killed",
             "node n2: its agent started",
         ],

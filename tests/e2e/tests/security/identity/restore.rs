@@ -127,7 +127,7 @@ fn a_restored_signer_does_not_take_a_used_token_again() -> Result<()> {
     cluster.kill_agent(0)?;
     restore_disk(&cluster, 0, &backup)?;
     cluster.start_agent(0)?;
-    does_not_start(&mut cluster, 3, &["--join-token", &used], "node n1 refuses")?;
+    does_not_start(&mut cluster, 3, &["--join-token", &used], "node n1 refused")?;
     wait_members(&cluster, 0, "n1 n2 n3")?;
     join(&mut cluster, 3, 0).map(drop)
 }
