@@ -239,7 +239,7 @@ pub(crate) struct FlowsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
-    /// Test each published TCP port instead, as a client would: on every node and floating address, through to each task.
+    /// Instead, test each published TCP port as a client would, from every node and floating address all the way to each task.
     /// Applications see no connection. Exits with 1 if a step fails
     #[arg(long)]
     pub(crate) ports: bool,

@@ -164,7 +164,7 @@ pub(crate) async fn unban(client: &Client, args: UnbanArgs) -> Result<(), Failur
         return show(listing.format, &changed, |_| "the jail has no such ban\n".to_owned());
     }
     Err(Failure::failed(
-        "there is no such ban; enter the address or range as `portolan bans` lists it",
+        "no such ban; enter the address or range exactly as shown by `portolan bans`",
     ))
 }
 

@@ -67,7 +67,7 @@ fn report(file: &Path, is_strict: bool) -> Result<String, Failure> {
         stack.tasks.len()
     );
     if !stack.ignored.is_empty() {
-        let _ = write!(line, "; keys that Portolan does not need: {}", stack.ignored.join(", "));
+        let _ = write!(line, "; keys ignored by Portolan: {}", stack.ignored.join(", "));
     }
     for warning in stack.warnings.iter().chain(&slow_update_warnings(&text, &stack)) {
         let _ = write!(line, "\n{source}: warning: {warning}");

@@ -79,7 +79,7 @@ pub(crate) fn found(what: &str, explanation: &Explanation) -> Result<(), Failure
         [] => "`portolan services` lists the services and their ports".to_owned(),
         near => format!("similar: {}", near.join(", ")),
     };
-    Err(Failure::failed(format!("no service publishes {what} or has that name; {near}")))
+    Err(Failure::failed(format!("no such service or published port: {what}; {near}")))
 }
 
 fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
@@ -95,7 +95,7 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     sides(text, explained);
     entrances::restrictions(text, &explained.nodes);
     let way = if explained.encrypted { "through WireGuard" } else { "unencrypted" };
-    let _ = writeln!(text, "\nPortolan carries its traffic between nodes {way}");
+    let _ = writeln!(text, "\nPortolan sends this service's traffic between nodes {way}");
     for rules in &explained.rules {
         let [from, to] = [&rules.from, &rules.to].map(|list| match list.as_deref() {
             None => "anybody".to_owned(),

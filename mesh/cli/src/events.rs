@@ -28,7 +28,7 @@ pub(crate) struct EventsArgs {
     /// A service, stack or node name, or a published port such as 443/tcp [default: all]
     #[arg(value_name = "SERVICE|PORT|NODE")]
     pub(crate) what: Option<String>,
-    /// Show events since this time: 90m, 03:00, 2026-01-31T03:00, or Unix seconds [default: 24h before the end]
+    /// Show events since this time: 90m, 03:00, 2026-01-31T03:00, or Unix seconds [default: 24h before --until]
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Moment>,
     /// Show events until this time [default: now]

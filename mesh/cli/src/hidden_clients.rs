@@ -17,7 +17,7 @@ pub(crate) fn sections(text: &mut String, status: &Status, paint: Paint) {
         ),
         (
             (true, false),
-            "Client addresses are hidden while the fast path is down, such as after a boot",
+            "Client addresses are hidden whenever the fast path is down (for example, just after a boot)",
         ),
     ];
     for (kind, title) in titles {

@@ -21,7 +21,7 @@ pub(super) fn screen(all: &ClusterProblems, paint: Paint) -> String {
             let effects = all.problems.iter().filter(|other| other.caused_by == Some(index));
             entry(&mut text, reported, &effects.collect::<Vec<_>>(), paint);
             for member in all.unanswered.iter().filter(|member| is_cause(reported, member)) {
-                let _ = writeln!(text, "  No answer just now: {}", member.reason);
+                let _ = writeln!(text, "  Latest attempt to reach it: {}", member.reason);
             }
             text.push('\n');
         }
@@ -139,7 +139,7 @@ mod tests {
                 "  Remedy: start it",
                 "  Consequence (service_on_last_resort): service db: it has no task",
                 "  Related problems: clients_fail, node_silent",
-                "  No answer just now: timeout",
+                "  Latest attempt to reach it: timeout",
                 "",
                 "4 errors and 0 warnings on 1 node, including 3 consequences; no answer from n3",
             ]

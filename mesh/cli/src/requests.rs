@@ -237,7 +237,7 @@ fn applied_lines(applied: &Applied) -> String {
     lines(&mut text, "task", &applied.tasks);
     lines(&mut text, "chosen port", &applied.chosen_ports);
     if !applied.ignored.is_empty() {
-        let _ = writeln!(text, "keys that Portolan does not need: {}", applied.ignored.join(", "));
+        let _ = writeln!(text, "keys ignored by Portolan: {}", applied.ignored.join(", "));
     }
     lines(&mut text, "warning:", &applied.warnings);
     lines(&mut text, "problem:", &applied.problems);

@@ -32,7 +32,7 @@ pub enum SwarmCommand {
 pub struct InstallArgs {
     #[command(flatten)]
     pub(super) target: Target,
-    /// Copy the image over ssh to the nodes that lack this build, as this user [default: as ssh is configured]
+    /// Copy the image over ssh to nodes that do not have this build, logging in as USER [default: from your ssh configuration]
     #[arg(long, value_name = "USER", num_args = 0..=1, default_missing_value = "", value_parser = user)]
     pub(super) ssh: Option<String>,
     /// Take over only these services, and future ones with the label portolan.enable=true [default: as installed, or all]
@@ -56,7 +56,7 @@ pub struct InstallArgs {
     /// Let only managers change services and settings, as `portolan identity restrict on` does [default: as installed]
     #[arg(long, conflicts_with = "shared_key")]
     pub(super) restrict_workers: bool,
-    /// A program on each node that assigns a floating address to that node, in a cloud. The agents then mount the host's root directory. An empty path removes it [default: as installed]
+    /// A program on each node that asks your cloud provider to assign a floating address to that node. The agents then mount the host's root directory. An empty path removes it [default: as installed]
     #[arg(long, value_name = "FILE", value_parser = program)]
     pub(super) address_command: Option<String>,
 }

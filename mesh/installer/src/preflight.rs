@@ -200,7 +200,7 @@ fn refuse_missing_image(
     }
     for (node, evidence) in lacking {
         let command = ssh::command(name, node, args.ssh.as_deref().unwrap_or_default());
-        node.say(&format!("lacks this node's {name}; run here: {command}"));
+        node.say(&format!("does not have the local build of {name}; to copy it, run this on the current node: {command}"));
         node.say(evidence);
     }
     let registry = image.registry_error.as_ref().map(|error| format!(" (it says: {error})"));

@@ -61,7 +61,7 @@ impl Preview<'_> {
             Ok(())
         });
         verdict.map_err(|error| error.context("the installation would fail"))?;
-        say("This was a dry run. Nothing prevents the installation.");
+        say("This was a dry run. No blocking problems were found.");
         Ok(())
     }
 
@@ -263,7 +263,7 @@ impl Preview<'_> {
             && self.installed.is_none_or(|old| old.selection() != self.spec.selection())
         {
             notes.push(format!(
-                "Check the client address rules in {}. Behind Swarm's mesh, clients appeared to have a private address, so `allow 10.0.0.0/8; deny all` would refuse everybody, and a proxy that trusts only that range would stop trusting its load balancer.",
+                "Check the client address rules in {}. Behind Swarm's mesh, clients appear to have a private address. With their real addresses, `allow 10.0.0.0/8; deny all` would refuse everyone outside that range, and a proxy that trusts only that range would stop trusting its load balancer.",
                 shorten(&published, 8)
             ));
             notes.push(

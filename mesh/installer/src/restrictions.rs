@@ -86,7 +86,7 @@ pub(super) async fn name_changes(
     }
     lines.extend(of_nodes.into_iter().map(|(line, nodes)| format!("{line} (on {})", names(nodes))));
     if !lines.is_empty() {
-        say("Without Portolan, these ports and restrictions change:");
+        say("Removing Portolan affects these ports and restrictions:");
     }
     for line in lines {
         say(&format!("  {line}"));

@@ -80,12 +80,12 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
                 None if node.obstacle.is_some() => {
                     "not checked, and would keep Portolan's files and links: it is down, drained, paused or not Linux".to_owned()
                 }
-                None if has_agent(node) => "would have its agent removed and the agent's changes undone".to_owned(),
+                None if has_agent(node) => "would have its agent removed and be cleaned up".to_owned(),
                 None => "has no agent; anything left by an earlier one would be removed".to_owned(),
             });
         }
         say(
-            "Swarm's mesh and IPVS would serve the Swarm's ports and virtual addresses again, and tasks would see mesh and IPVS addresses instead of client addresses.",
+            "Swarm's mesh and IPVS would serve the ports and virtual addresses again, so tasks would see Docker's load balancer addresses instead of client addresses.",
         );
         let networks = if encrypting.is_some() { ", including on Docker's networks" } else { "" };
         say(&format!(

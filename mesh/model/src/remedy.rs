@@ -75,7 +75,7 @@ remedies! {
     FilterDrainedNode = "start an agent there, or block these ports in its DOCKER-USER chain",
         "make it active, run `portolan swarm install` on a manager and drain it again, or block these ports in its DOCKER-USER chain";
     StartPeerAgent = "start its agent, or read that agent's log",
-        "Swarm runs no agent on a drained node, and `docker service ps --no-trunc portolan_agent` on a manager shows other causes";
+        "check whether the node is drained (Swarm runs no agent on drained nodes); if not, run `docker service ps --no-trunc portolan_agent` on a manager";
     StartOrCleanPeer = "start the agent, or run `portolan leave --clean` there",
         "see `docker service ps --no-trunc portolan_agent` on a manager";
     Rejoin = "clean it with `portolan leave --clean`, or start the agent with a new --join-token",

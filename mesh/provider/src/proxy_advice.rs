@@ -106,10 +106,10 @@ impl BehindProxy {
         let situation = match &self.suspected_proxy {
             Some(proxy) => {
                 format!(
-                    "if {proxy} forwards requests to service {name}, each update drops some of them"
+                    "if {proxy} forwards requests to service {name}, some of them are dropped during each update"
                 )
             }
-            None => format!("service {name} is behind a proxy, and each update drops requests"),
+            None => format!("service {name} is behind a proxy, and requests are dropped during each update"),
         };
         let limit = if self.stops_all_tasks && self.must_stop_first {
             ". A short gap remains, because its old task has to stop before the new one starts"

@@ -65,7 +65,7 @@ async fn top(
             Subject::Range(range) => request.clients = Some(range),
             Subject::Unknown(_) => {
                 return Err(Refusal::bad_input(format!(
-                    "no service publishes {what} or has that name; `portolan services` lists them"
+                    "no such service or published port: {what}; `portolan services` lists them"
                 )));
             }
         }

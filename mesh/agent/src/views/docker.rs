@@ -144,7 +144,7 @@ impl Facts {
             swarm.managers.contains(&member.addr.ip()) && member.state == MemberState::Down
         });
         problem.depending_on(lost.map(|member| member.name.clone())).remedy(
-            "bring back any manager that is down, because engines stall while the Swarm has no leader; restart this engine only if `docker node ls` on another manager shows that a majority of managers stays reachable without it",
+            "bring back any manager that is down, because engines stall while the Swarm has no leader; restart this engine only if `docker node ls` on another manager shows that the Swarm would keep its quorum without it",
         )
     }
 

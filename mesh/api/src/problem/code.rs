@@ -239,7 +239,7 @@ codes! {
     DockerMtuNotLowered = "docker_mtu_not_lowered", Warning, Text, "restart the container";
     AddressFailed = "address_failed", Error, Text, "`portolan addresses` shows the holder and the candidates";
     RulesNotEnforced = "rules_not_enforced", Error, Text, "fix the cause, or remove the rules (docs/rules.md)";
-    RulesMissCallers = "rules_miss_callers", Warning, Text, "run an up-to-date agent on every node; a caller that is still hidden can connect to `tasks.NAME` (docs/edge-cases.md)";
+    RulesMissCallers = "rules_miss_callers", Warning, Text, "run an up-to-date agent on every node; if a caller still cannot be identified, have it connect to `tasks.NAME` (docs/edge-cases.md)";
     RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
     RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows whether an agent is missing; otherwise restart the container, or recreate its service (docs/edge-cases.md)";
     RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "use the name that `portolan map` shows; aliases and domains do not work";

@@ -108,7 +108,7 @@ impl Clients {
             let networks = networks.filter_map(|it| IpNetwork::new(it.network(), it.prefix()).ok());
             for network in networks.filter(|it| banned.meets(&(*it).into()) && seen.insert(*it)) {
                 all.push(format!(
-                    "this bans hosts in {network}, one of node {}'s networks; exempt any load balancer or monitor there with `portolan ban --exempt`",
+                    "this bans hosts in {network}, a network that node {} is on; exempt any load balancer or monitor there with `portolan ban --exempt`",
                     node.name
                 ));
             }
@@ -148,7 +148,7 @@ pub(crate) fn check(
         check_form(*range)?;
         let is_within = |all: &Addresses| Addresses::from(*range).less(all).is_empty();
         let fault = if is_within(&spared.own) {
-            "belongs to the cluster itself and cannot be banned; if a log shows it as the client, `portolan status` shows why the port hides client addresses"
+            "belongs to the cluster itself and cannot be banned; if your logs show it as the client, run `portolan status` to see why client addresses are hidden on that port"
         } else if is_within(&spared.exemptions) {
             "is exempt from bans; `portolan bans --exempt` lists the exemptions, and `portolan unban --exempt` removes one"
         } else if request.force {

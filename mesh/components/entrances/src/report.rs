@@ -99,7 +99,7 @@ impl Report<'_> {
             let is_fallback = reason.is_none();
             if entrance.carrier.hides_clients() && !(is_closed && is_fallback) {
                 let reason = reason
-                    .unwrap_or_else(|| format!("{} carries them", entrance.carrier.names().1));
+                    .unwrap_or_else(|| format!("connections go through {}", entrance.carrier.names().1));
                 groups.entry((is_fallback, is_closed, reason)).or_default().add(entrance);
             }
         }
@@ -175,10 +175,10 @@ impl Report<'_> {
         let reason = match (entrance.carrier, entrance.family) {
             _ if entrance.role == Role::Fallback => return of_planes,
             (Carrier::Relay { .. }, Family::V6) => {
-                "the relay carries IPv6 clients, unless all tasks listen on IPv6 and the service has `ipv6: true`"
+                "IPv6 connections go through the relay unless all tasks listen on IPv6 and the service has `ipv6: true`"
             }
             (Carrier::DockerProxy, Family::V6) => {
-                "docker-proxy carries IPv6 clients, unless the container's network has IPv6 and Docker has `ip6tables`"
+                "IPv6 connections go through docker-proxy unless the container's network has IPv6 and Docker's `ip6tables` option is on"
             }
             (Carrier::DockerProxy, Family::V4) => {
                 "the engine has no NAT rule for the port, so its proxy carries the clients"

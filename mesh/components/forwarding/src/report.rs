@@ -183,7 +183,7 @@ impl Report<'_> {
             loading: false,
             reason: planes.relay.unreadable.clone().unwrap_or_else(|| {
                 if planes.fast.serves {
-                    "listens on all published ports, and serves what the fast path does not"
+                    "listens on all published ports, and handles any traffic that the fast path does not"
                         .to_owned()
                 } else {
                     "serves everything".to_owned()

@@ -132,7 +132,7 @@ fn task(
     let (kind, text) = match [old, new].map(|it| it.map(|view| view.task.state)) {
         [old, new] if old == new => return None,
         [None, _] => (Kind::TaskStarted, {
-            let ready = if serves { ", and gets connections" } else { "" };
+            let ready = if serves { ", and is in rotation" } else { "" };
             let verb = if facts.is_old(&task.id, now) { "was found running" } else { "started" };
             format!("{verb}{}{ready}", detail(" with the image ", facts.image(&task.id)))
         }),
@@ -147,7 +147,7 @@ fn task(
             (Kind::TaskEnded, format!("{verb}{}", detail(": ", facts.exit(&task.id))))
         }
         [_, Some(TaskState::Healthy)] => {
-            let text = if serves { "gets connections" } else { "is healthy, but its weight is 0" };
+            let text = if serves { "is in rotation" } else { "is healthy, but its weight is 0" };
             (Kind::TaskHealthy, text.to_owned())
         }
         [Some(TaskState::Healthy), Some(TaskState::Starting)] | [_, Some(TaskState::Unhealthy)] => {

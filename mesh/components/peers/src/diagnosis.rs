@@ -9,7 +9,7 @@ pub fn diagnose(kind: FailureKind) -> Option<(&'static str, &'static str)> {
     Some(match kind {
         FailureKind::Unreachable => return None,
         FailureKind::NoListener => (
-            "its machine refuses connections to the gossip port, so its agent has stopped or is still starting",
+            "its host is refusing connections on the gossip port, so its agent has stopped or is still starting",
             Remedy::StartPeerAgent.text(),
         ),
         FailureKind::Slow => (

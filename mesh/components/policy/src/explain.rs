@@ -259,7 +259,7 @@ impl<'a> Calls<'a> {
         let Some(rules) = owner.rules.as_ref().and_then(|it| it.of(side)) else {
             reasons.push(match open.filter(|_| owner.rules.is_none()) {
                 Some(why) => format!("{name} is open, because {why}"),
-                None => format!("{name} has no `{key}`"),
+                None => format!("{name} has no `{key}` rules"),
             });
             return true;
         };
@@ -326,7 +326,7 @@ impl<'a> Calls<'a> {
         for port in
             filter.iter().flat_map(|it| &it.published).filter(|_| !passes && side == Side::From)
         {
-            reasons.push(format!("the published port {port}/{} also reaches it, and `from` does not limit that port's clients; unpublish it, or close it with `allow` or the firewall", self.port.0));
+            reasons.push(format!("it is also reachable through the published port {port}/{}, where `from` does not apply; unpublish that port, or restrict it with `allow` or the firewall", self.port.0));
         }
         passes
     }

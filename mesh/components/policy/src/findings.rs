@@ -138,7 +138,7 @@ pub(crate) fn of_names(
                 let problem = problem(
                     Code::RuleMatchesNobody,
                     format!(
-                        "`{key}` has {name}, but this node has seen no service or container with that name"
+                        "`{key}` lists {name}, but this node has seen no service or container with that name"
                     ),
                 );
                 found.push(match similar(directory, project, &name) {

@@ -38,7 +38,7 @@ pub fn problems(
     let unattended: Vec<String> = away.chain(without_agent.iter().cloned()).collect();
     if !unattended.is_empty() && !services.is_empty() {
         let observed = format!(
-            "containers that start on {} have no rules, and services with `from` refuse them, because no agent runs there",
+            "no agent is running on {}, so rules are not applied to containers that start there, and services with `from` refuse their calls",
             unattended.join(", ")
         );
         problems.push(Problem::new(

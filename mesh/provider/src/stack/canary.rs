@@ -34,7 +34,7 @@ fn percent(at: &At<'_>) -> Option<u8> {
     let share = number.filter(|it| *it <= 100).or((text == "0").then_some(0));
     if share.is_none() {
         at.error(
-            format!("{} is not a share", quoted(&text)),
+            format!("{} is not a valid share", quoted(&text)),
             "write a whole number from 0% to 100%, such as 10%",
         );
     }

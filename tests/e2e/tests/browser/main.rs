@@ -94,7 +94,7 @@ fn lists(browser: &Browser<'_>) -> Result<()> {
     }
     browser.click("nav [href='#events']")?;
     browser
-        .expect("column('events', 'Event').some(it => it.includes('gets connections'))", true)?;
+        .expect("column('events', 'Event').some(it => it.includes('is in rotation'))", true)?;
     browser.screenshot("events")
 }
 

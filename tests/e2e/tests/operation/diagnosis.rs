@@ -83,7 +83,7 @@ fn nothing_is_wrong(cluster: &Cluster) -> Result<()> {
         1,
         &["explain", "80"],
         1,
-        &["no service publishes 80", "8080:80/tcp of service web"],
+        &["no such service or published port: 80", "8080:80/tcp of service web"],
     )?;
     wait_says(cluster, 1, &["explain", "wbe"], 1, &["service web"])
 }

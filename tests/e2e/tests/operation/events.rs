@@ -28,7 +28,7 @@ fn wait_told(cluster: &Cluster, words: &[&str], texts: &[&str]) -> Result<String
 fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()> {
     let (mut cluster, [mut task]) =
         Cluster::with_web("events", Options::nodes(2).plane(plane), STACK, [1])?;
-    wait_told(&cluster, &["web"], &["task web.1 on n2", "gets connections"])?;
+    wait_told(&cluster, &["web"], &["task web.1 on n2", "is in rotation"])?;
     task.program = None;
     cluster.wait_healthy_everywhere("web", 0)?;
     wait_told(&cluster, &[], &["error service_out_of_rotation"])?;
@@ -135,7 +135,7 @@ fn follow_prints_each_event_once() -> Result<()> {
     cluster.apply(1, STACK)?;
     wait_printed("service web: is new")?;
     let _task = cluster.whoami("a1", 1, "web")?;
-    let printed = wait_printed("gets connections")?;
+    let printed = wait_printed("is in rotation")?;
     ensure!(printed.matches("service web: is new").count() == 1, "{printed}");
     let socket = cluster.file(0, "agent.sock");
     let first = format!(

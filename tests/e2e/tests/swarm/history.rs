@@ -27,7 +27,7 @@ fn a_crash_loop_is_an_alarm_and_stays_in_the_history() -> Result<()> {
         let metrics = http_get(cluster.node(0), &format!("127.0.0.1:{HTTP_PORT}/metrics"))?.body;
         anyhow::Ok(metrics.contains("portolan_service_down{service=\"shop\"} 1"))
     };
-    wait_said("events shop", "gets connections")?;
+    wait_said("events shop", "is in rotation")?;
     ensure!(!is_down()?);
     // Each task serves for a moment.
     sh(

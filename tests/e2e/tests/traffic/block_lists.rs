@@ -108,7 +108,7 @@ fn each_address_of_a_node_is_exempt_and_a_ban_of_its_network_warns() -> Result<(
         Ok(banned.stderr.contains("belongs to the cluster").then_some(()))
     })?;
     let banned = cluster.try_cli(0, &["ban", "203.0.113.0/24"])?.success()?;
-    ensure!(banned.stderr.contains("203.0.113.0/25, one of node n2's networks"), "{banned:?}");
+    ensure!(banned.stderr.contains("203.0.113.0/25, a network that node n2 is on"), "{banned:?}");
 
     // `sudo` removes the variable, as `env -u` does.
     let over_ssh = format!(

@@ -34,7 +34,7 @@ impl Report<'_> {
                     .all(|it| canary.docker_vips.iter().any(|own| own.network == it.network));
         if !is_shared {
             gaps.push((
-                "calls by name on a network where it has no virtual address".to_owned(),
+                "calls made to the service name on networks where the canary has no virtual address".to_owned(),
                 "put both services on the same networks, with the same `endpoint_mode`",
             ));
         }
