@@ -48,6 +48,9 @@ pub struct Event {
     /// How a service has lost its last task, at the beginning of an outage.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss: Option<Loss>,
+    /// True for a change of a service that cannot take its tasks out of rotation, such as a new allow list.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_tasks: bool,
     /// The parts of an outage's summary.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outage: Option<Box<Outage>>,
@@ -70,7 +73,7 @@ pub enum TaskExit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
-    /// The task's node stopped answering, or is leaving.
+    /// The task's node stopped answering, is leaving, or was drained.
     Node,
     /// The task of a service without ports ended, and the Swarm wants it to run. Only managers can tell that from a finished job.
     Wanted,

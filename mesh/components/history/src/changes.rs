@@ -7,7 +7,7 @@ use portolan_api::{Event, TaskExit};
 use portolan_model::{NodeId, NodeState, ServiceId, Snapshot, TaskId, TaskState, TaskView};
 
 use crate::{
-    declarations::change,
+    declarations::{change, keeps_tasks},
     event::{self, Kind},
 };
 
@@ -62,7 +62,9 @@ pub(crate) fn between(
                 Kind::ServiceRemoved.of_service(view, "was removed".to_owned(), now)
             }
             DiffItem::Update { old, new } => {
-                Kind::ServiceChanged.of_service(new.1, change(&old.1.service, &new.1.service)?, now)
+                let (was, is) = (&old.1.service, &new.1.service);
+                let event = Kind::ServiceChanged.of_service(new.1, change(was, is)?, now);
+                Event { keeps_tasks: keeps_tasks(was, is), ..event }
             }
         })
     }));

@@ -11,6 +11,18 @@ use crate::event;
 const INTERNAL: [&str; 6] =
     ["spec_version", "created_ms", "turn", "docker_vips", "has_label_ports", "unlabelled_targets"];
 
+/// Returns true if a change concerns only who reaches a service's tasks, and how.
+pub(crate) fn keeps_tasks(old: &Service, new: &Service) -> bool {
+    old.is_scaled_to_zero == new.is_scaled_to_zero
+        && old.ports == new.ports
+        && old.docker_ports == new.docker_ports
+        && old.networks == new.networks
+        && old.endpoint_mode == new.endpoint_mode
+        && old.delivery == new.delivery
+        && old.health == new.health
+        && old.canary == new.canary
+}
+
 /// Describes a change, or returns `None` if users would see none.
 pub(crate) fn change(old: &Service, new: &Service) -> Option<String> {
     if old == new {
@@ -121,6 +133,15 @@ mod tests {
     use portolan_model::Protocol;
 
     use super::*;
+
+    #[test]
+    fn an_allow_list_keeps_the_tasks_and_a_new_port_may_not() {
+        let plain = || Service::new("web".parse().unwrap());
+        let allow = vec!["192.0.2.0/24".parse().unwrap()];
+        let ports = vec![PublishedPort::new(8080, 80, Protocol::Tcp)];
+        assert!(keeps_tasks(&plain(), &Service { allow, ..plain() }));
+        assert!(!keeps_tasks(&plain(), &Service { ports, ..plain() }));
+    }
 
     #[test]
     fn a_change_and_its_reversal_read_differently() {

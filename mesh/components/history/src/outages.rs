@@ -377,7 +377,7 @@ fn loss(before: &Snapshot, after: &Snapshot, view: &ServiceView, now: u64) -> Ev
     let mut event = Kind::OutageBegan.of_service(view, text, now);
     let mut last = after.tasks_behind(view).filter(|task| ids.contains(&task.node));
     let has_lost_node = last.any(|task| task.standing != Standing::Normal)
-        || ids.iter().any(|node| after.away.contains_key(node));
+        || ids.iter().any(|node| after.away.contains_key(node) || after.is_drained(node));
     event.loss = Some(if has_lost_node { Loss::Node } else { Loss::Task });
     event.names.extend(ids.iter().take(MAX_NODES).map(|id| before.node_name(id)));
     event

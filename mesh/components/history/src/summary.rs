@@ -144,6 +144,11 @@ fn series_of_count<'s, 'a>(
     candidates.max_by_key(|series| (is_current(series), series.is_seen_by(count)))
 }
 
+/// Returns true for a change of a service that can cause an outage.
+fn may_stop_tasks(event: &Event) -> bool {
+    event.code == Kind::ServiceChanged.code() && !event.keeps_tasks
+}
+
 /// Returns the events of the service of `outage` in a period.
 fn between<'a>(
     events: &'a [Event],
@@ -167,11 +172,10 @@ impl Series<'_> {
     /// Returns true if the next gap belongs to this series. After a single gap, another change of the service is another cause.
     fn goes_on_with(&self, events: &[Event], next: &Event) -> bool {
         let Some(end) = self.end else { return false };
-        let changed = Kind::ServiceChanged.code();
         let mut since = between(events, next, end.time_ms, next.first_ms() + SKEW_MS);
 
         next.first_ms() <= end.time_ms + SERIES_PAUSE_MS
-            && (self.count > 1 || !since.any(|event| event.code == changed))
+            && (self.count > 1 || !since.any(may_stop_tasks))
     }
 
     fn summary(&self, events: &[Event]) -> Event {
@@ -206,13 +210,12 @@ impl Series<'_> {
         let begin_ms = self.first.first_ms();
         let end_ms = self.end.map_or(u64::MAX, |end| end.time_ms);
         let during = || between(events, self.first, begin_ms.saturating_sub(SKEW_MS), end_ms);
-        let [changed, started, unhealthy, ended] =
-            [Kind::ServiceChanged, Kind::TaskStarted, Kind::TaskUnhealthy, Kind::TaskEnded]
-                .map(Kind::code);
+        let [started, unhealthy, ended] =
+            [Kind::TaskStarted, Kind::TaskUnhealthy, Kind::TaskEnded].map(Kind::code);
         let last_change_until = |to_ms: u64| {
             let changes =
                 between(events, self.first, begin_ms.saturating_sub(EFFECT_DELAY_MS), to_ms);
-            changes.filter(|event| event.code == changed).last()
+            changes.filter(|event| may_stop_tasks(event)).last()
         };
 
         let problem = CAUSES.iter().find_map(|code| {

@@ -75,6 +75,14 @@ fn a_bad_update_is_not_blamed_on_the_good_one_before_it() {
 }
 
 #[test]
+fn an_outage_is_not_blamed_on_a_change_that_keeps_the_tasks() {
+    let change =
+        Event { keeps_tasks: true, ..event(95, Kind::ServiceChanged, "got an allow list") };
+    let events = [change, event(100, Kind::OutageBegan, "is down"), exit(101, TaskExit::Failed)];
+    assert_eq!(causes(&events), ["it is down; it exits"]);
+}
+
+#[test]
 fn the_loss_of_a_node_is_not_blamed_on_an_update() {
     let lost = Event { loss: Some(Loss::Node), ..event(100, Kind::OutageBegan, "lost n3") };
     assert_eq!(causes(&[event(60, Kind::ServiceChanged, "got good"), lost]), ["it lost n3"]);
