@@ -1,5 +1,7 @@
 //! Removes what an agent has left on a node.
 
+use std::fs::File;
+
 use portolan_config::Config;
 use portolan_model::with_causes;
 use portolan_netfilter::Watch;
@@ -12,6 +14,7 @@ use crate::{components, runner::state_dir::StateDir, start::overlay_config};
 /// # Errors
 /// Returns everything that could not be removed. Removes nothing if an agent runs.
 pub(crate) fn node(config: &Config) -> Result<(), Vec<String>> {
+    let _turn = wait_for_other_clean_ups();
     let _exclusive =
         StateDir::new(&config.state_dir).lock().map_err(|error| vec![with_causes(&error)])?;
     let mut errors = Vec::new();
@@ -28,4 +31,12 @@ pub(crate) fn node(config: &Config) -> Result<(), Vec<String>> {
         errors.push(with_causes(&error));
     }
     if errors.is_empty() { Ok(()) } else { Err(errors) }
+}
+
+/// Returns a lock on the network namespace. Another clean-up, such as the job of an interrupted `swarm uninstall`, would
+/// otherwise pass for a running agent. That false refusal is also the only harm if the lock is not available.
+fn wait_for_other_clean_ups() -> Option<File> {
+    let namespace = File::open("/proc/self/ns/net").ok()?;
+    namespace.lock().ok()?;
+    Some(namespace)
 }

@@ -330,6 +330,19 @@ fn leave_stops_forwarding_and_clean_removes_everything() -> Result<()> {
 }
 
 #[test]
+fn simultaneous_clean_ups_take_turns() -> Result<()> {
+    let (mut cluster, [_task]) =
+        Cluster::with_web("fp-turns", Options::nodes(1).plane(Plane::Ebpf), STACK, [0])?;
+    cluster.kill_agent(0)?;
+    std::thread::scope(|scope| {
+        let runs = [(); 4].map(|()| scope.spawn(|| cluster.cli(0, &["leave", "--clean"])));
+        runs.into_iter().try_for_each(|run| run.join().unwrap().map(drop))
+    })?;
+    ensure!(pins(&cluster, 0).is_empty(), "{:?}", pins(&cluster, 0));
+    Ok(())
+}
+
+#[test]
 fn the_relay_serves_if_the_requested_fast_path_is_missing() -> Result<()> {
     let mut cluster = Cluster::prepare("fp-none", Options::nodes(2).plane(Plane::Ebpf))?;
     cluster.start_agent(0)?;
@@ -392,7 +405,10 @@ fn a_new_table_size_waits_until_no_flow_is_lost() -> Result<()> {
     is_seen_itself(&cluster, 0)?;
     let status = cluster.json(0, &["status"])?;
     let mut problems = status["problems"].as_array().into_iter().flatten();
-    ensure!(problems.any(|p| p.as_str().is_some_and(|p| p.contains("flows, not 2048"))), "{status:#}");
+    ensure!(
+        problems.any(|p| p.as_str().is_some_and(|p| p.contains("flows, not 2048"))),
+        "{status:#}"
+    );
     Ok(())
 }
 
