@@ -109,7 +109,9 @@ impl BehindProxy {
                     "if {proxy} forwards requests to service {name}, some of them are dropped during each update"
                 )
             }
-            None => format!("service {name} is behind a proxy, and requests are dropped during each update"),
+            None => format!(
+                "service {name} is behind a proxy, and requests are dropped during each update"
+            ),
         };
         let limit = if self.stops_all_tasks && self.must_stop_first {
             ". A short gap remains, because its old task has to stop before the new one starts"
@@ -162,7 +164,10 @@ pub fn lack_for_traefik<'a>(
     if labels.is_empty() || labels.iter().any(avoids_tasks) {
         None
     } else if is_dnsrr {
-        Some("`endpoint_mode: vip` and Traefik's label `lbswarm`")
+        // Docker registers the name of a virtual address only with the service's first task.
+        Some(
+            "Traefik's label `lbswarm` with `endpoint_mode: vip`, for which you have to recreate the service",
+        )
     } else if labels.iter().any(|(name, _)| name.starts_with("docker.")) {
         // Traefik drops a service that has labels of both kinds.
         Some("the label `traefik.docker.lbswarm=true`")
