@@ -44,6 +44,9 @@ pub struct ExplainedService {
     /// True if its packets between nodes go through WireGuard.
     #[serde(default)]
     pub encrypted: bool,
+    /// True if none of its traffic crosses Portolan's overlay, so that `encrypted` does not apply.
+    #[serde(default)]
+    pub is_off_overlay: bool,
     /// The rules of its tasks. There are several if the labels of its containers differ.
     #[serde(default)]
     pub rules: Vec<Rules>,

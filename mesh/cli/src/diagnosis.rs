@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use portolan_api::{Arrived, Check, ExplainedService, Explanation, PeerRow};
+use portolan_api::{Arrived, Check, ExplainedService, Explanation, PeerRow, TraceFrontend};
 use portolan_command::{
     failure::Failure,
     table::{Paint, Table, count, shorten},
@@ -79,12 +79,22 @@ pub(crate) fn found(what: &str, explanation: &Explanation) -> Result<(), Failure
         [] => "`portolan services` lists the services and their ports".to_owned(),
         near => format!("similar: {}", near.join(", ")),
     };
-    Err(Failure::failed(format!("no such service or published port: {what}; {near}")))
+    let hint = if what.parse::<TraceFrontend>().is_ok() {
+        " (this command does not search the ports of `docker run -p`)"
+    } else {
+        ""
+    };
+    Err(Failure::failed(format!("no such service or published port: {what}{hint}; {near}")))
 }
 
 fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     let row = &explained.service;
-    let ports = if row.ports.is_empty() { "no ports".to_owned() } else { shorten(&row.ports, 3) };
+    let has_docker_ports = explained.nodes.iter().any(|node| !node.entrances.is_empty());
+    let ports = match row.ports.as_slice() {
+        [] if has_docker_ports => "ports only through Docker".to_owned(),
+        [] => "no ports".to_owned(),
+        ports => shorten(ports, 3),
+    };
     let _ = writeln!(text, "{}", paint.title(&format!("service {} publishes {ports}", row.name)));
     if !explained.tasks.is_empty() {
         let _ = write!(text, "\n{}", folded::tasks(&explained.tasks));
@@ -94,8 +104,13 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     }
     sides(text, explained);
     entrances::restrictions(text, &explained.nodes);
-    let way = if explained.encrypted { "through WireGuard" } else { "unencrypted" };
-    let _ = writeln!(text, "\nPortolan sends this service's traffic between nodes {way}");
+    if !explained.is_off_overlay || !explained.rules.is_empty() {
+        text.push('\n');
+    }
+    if !explained.is_off_overlay {
+        let way = if explained.encrypted { "encrypted with WireGuard" } else { "not encrypted" };
+        let _ = writeln!(text, "Its traffic on Portolan's overlay is {way}");
+    }
     for rules in &explained.rules {
         let [from, to] = [&rules.from, &rules.to].map(|list| match list.as_deref() {
             None => "anybody".to_owned(),

@@ -38,7 +38,9 @@ pub(super) async fn switch(
     {
         match outcome {
             Ok(unplaced) if unplaced.is_empty() => {
-                say("Each node has its own key, and `docker node rm` also removes a node from Portolan");
+                say(
+                    "Each node has its own key, and `docker node rm` also removes a node from Portolan",
+                );
             }
             Ok(unplaced) => say(&format!(
                 "Each node has its own key, but `docker node rm` does not remove {} yet; run `portolan status` there to see why",

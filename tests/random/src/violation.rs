@@ -69,6 +69,8 @@ checks! {
     NeedsSigner,
     ExplainClient,
     ExplainCall,
+    /// `explain` knows every service, and that published ports use the overlay.
+    ExplainService,
     Verify,
     VerifyPorts,
     Top,

@@ -63,7 +63,10 @@ pub(super) async fn explain(
                     ),
                 ));
             }
-            None => explanation.near = near,
+            None => match facts.explained_unserved(&query.what) {
+                Some(service) => explanation.services.push(service),
+                None => explanation.near = near,
+            },
         },
         Subject::Range(range) => {
             let (clients, mut parts) = (&shared.components.clients, Vec::<ExplainedPart>::new());

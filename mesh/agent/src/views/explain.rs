@@ -121,6 +121,32 @@ impl Facts {
             sides: self.sides(id),
             notes: self.slow_update_warning(id).into_iter().chain(self.proxy_advice(id)).collect(),
             encrypted: self.encryption().is_encrypted(),
+            is_off_overlay: snapshot
+                .services
+                .get(id)
+                .is_some_and(|view| view.ports.is_empty() && view.service.networks.is_empty()),
+        })
+    }
+
+    /// Explains a Swarm service for which Portolan has nothing to serve, such as one with `dnsrr` and no ports.
+    pub(crate) fn explained_unserved(&self, name: &str) -> Option<ExplainedService> {
+        let mut all = self.cx.snapshot.unserved_services.iter();
+        let (id, view) =
+            all.find(|(_, view)| view.service.is_of_swarm() && view.service.name == name)?;
+
+        let unserved = format!(
+            "Portolan serves no port or virtual address for this service, and does not monitor it; `docker service ps {name}` shows its tasks"
+        );
+        let advice = self.behind_proxy(id).and_then(|behind| behind.advice(name, None));
+        Some(ExplainedService {
+            service: self.service(view, Vec::new(), false),
+            tasks: Vec::new(),
+            nodes: Vec::new(),
+            encrypted: false,
+            is_off_overlay: true,
+            rules: view.service.rules.iter().filter(|rules| rules.restricts()).cloned().collect(),
+            sides: Vec::new(),
+            notes: [unserved].into_iter().chain(advice).collect(),
         })
     }
 

@@ -121,7 +121,12 @@ impl Facts {
         rows
     }
 
-    fn service(&self, view: &ServiceView, unserved: Vec<String>, has_ipv6: bool) -> ServiceRow {
+    pub(super) fn service(
+        &self,
+        view: &ServiceView,
+        unserved: Vec<String>,
+        has_ipv6: bool,
+    ) -> ServiceRow {
         let service = &view.service;
         let vips = service.networks.iter().filter_map(|n| Some((n.name.to_string(), n.vip?)));
         let ports = view.ports.iter().map(|port| match port.mode {

@@ -98,8 +98,9 @@ impl Report<'_> {
             let reason = self.why_hidden(entrance);
             let is_fallback = reason.is_none();
             if entrance.carrier.hides_clients() && !(is_closed && is_fallback) {
-                let reason = reason
-                    .unwrap_or_else(|| format!("connections go through {}", entrance.carrier.names().1));
+                let reason = reason.unwrap_or_else(|| {
+                    format!("connections go through {}", entrance.carrier.names().1)
+                });
                 groups.entry((is_fallback, is_closed, reason)).or_default().add(entrance);
             }
         }

@@ -93,8 +93,7 @@ fn lists(browser: &Browser<'_>) -> Result<()> {
         browser.screenshot(view)?;
     }
     browser.click("nav [href='#events']")?;
-    browser
-        .expect("column('events', 'Event').some(it => it.includes('is in rotation'))", true)?;
+    browser.expect("column('events', 'Event').some(it => it.includes('is in rotation'))", true)?;
     browser.screenshot("events")
 }
 

@@ -92,7 +92,10 @@ fn one_command_installs_upgrades_and_removes_the_service_under_load() -> Result<
     let steady = Load::start(&cluster.client, &format!("{meshed}/"), LoadOptions::per_second(30))?;
     let installed = sh(manager, "$PORTOLAN swarm install --ssh")?;
     is_reported(&installed)?;
-    ensure!(installed.contains("its own key, and `docker node rm` also removes a node from Portolan"), "{installed}");
+    ensure!(
+        installed.contains("its own key, and `docker node rm` also removes a node from Portolan"),
+        "{installed}"
+    );
     for node in 0..cluster.len() {
         wait_until(DOCKER, "the agent is well", || is_well(&cluster, node))?;
         let at = cluster.node(node).at(8080);

@@ -31,6 +31,7 @@ fn an_operator_follows_the_advice_and_finds_the_cause_of_an_outage() -> Result<(
         Ok(Some(()))
     })?;
 
+    services_off_the_overlay_are_explained(&cluster)?;
     a_crash_loop_is_reported(&cluster)?;
 
     // The new Traefik reads the application's labels immediately, and the old one only at its next poll.
@@ -67,6 +68,25 @@ fn deploy(cluster: &Cluster) -> Result<()> {
     );
     sh(cluster.engine(0)?, &script)?;
     wait_for_page(cluster, 0, "blue")
+}
+
+/// Checks the proxy in host mode, and a service with neither ports nor a virtual address.
+fn services_off_the_overlay_are_explained(cluster: &Cluster) -> Result<()> {
+    let (manager, worker) = (cluster.engine(0)?, cluster.engine(1)?);
+    let proxy = sh(worker, "$PORTOLAN explain 80")?;
+    ensure!(proxy.contains("service proxy") && !proxy.contains("overlay"), "{proxy}");
+
+    sh(
+        manager,
+        "docker service create -d --no-resolve-image --name direct --network back --endpoint-mode dnsrr \
+         -l traefik.http.services.direct.loadbalancer.server.port=80 web:blue",
+    )?;
+    wait_until(PATIENCE, "a worker has the advice for dnsrr", || {
+        let explained = sh(worker, "$PORTOLAN explain direct")?;
+        ensure!(explained.contains("recreate the service"), "{explained}");
+        Ok(Some(()))
+    })?;
+    sh(manager, "docker service rm direct").map(drop)
 }
 
 /// Breaks the application, and rolls it back.

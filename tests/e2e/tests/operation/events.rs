@@ -73,11 +73,7 @@ fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()>
     let printed = wait_told(
         &cluster,
         &[],
-        &[
-            "banned 198.51.100.7 (a test)",
-            "it crashed or was killed",
-            "node n2: its agent started",
-        ],
+        &["banned 198.51.100.7 (a test)", "it crashed or was killed", "node n2: its agent started"],
     )?;
     ensure!(
         !printed.contains("198.51.100.8") && printed.matches("crashed").count() == 1,

@@ -112,7 +112,7 @@ fn incidents_are_folded(scene: Scene, errors: &[&Value]) -> Result<()> {
             .filter(|error| error["about"][key] == name.as_str())
             .filter(|error| codes.iter().any(|code| error["code"] == *code))
             .collect();
-        if related.len() < 2 {
+        if related.is_empty() {
             return Ok(());
         }
         let entries = related.iter().filter(|error| error["caused_by"].is_null()).count();

@@ -43,6 +43,11 @@ pub(crate) fn check(
         return Ok(());
     }
     explain_calls(scene, node, thorough)?;
+    if is_due(4) && !state.nodes[node].is_previous {
+        for &name in state.services.keys() {
+            scene.eventually(|| explain_service(scene, node, name))?;
+        }
+    }
     if is_due(5) {
         scene.eventually(|| verify(scene, node))?;
     }
@@ -142,6 +147,19 @@ fn explain_calls(scene: Scene, node: usize, thorough: bool) -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn explain_service(scene: Scene, node: usize, name: Name) -> Result<()> {
+    let state = scene.change.after;
+    let report = scene.world.json(node, &format!("explain {name}"))?;
+    let explained = &report["services"][0];
+
+    let has_swarm_ports = state.is_swarm() && state.has_ports(name);
+    let is_right = explained["service"]["name"] == name.to_string().as_str()
+        && !(has_swarm_ports && explained["is_off_overlay"] == true);
+    scene.require(Check::ExplainService, Subject::Service(name), is_right, || {
+        format!("is explained as {report}")
+    })
 }
 
 fn verify(scene: Scene, node: usize) -> Result<()> {

@@ -134,7 +134,7 @@ impl State {
     }
 
     /// Returns true if a service has ports that Portolan serves.
-    fn has_ports(&self, name: Name) -> bool {
+    pub(crate) fn has_ports(&self, name: Name) -> bool {
         self.services.get(&name).is_some_and(|service| {
             !(service.has(Setting::Unpublished)
                 || self.is_swarm() && service.has(Setting::HostMode))
