@@ -334,8 +334,10 @@ fn simultaneous_clean_ups_take_turns() -> Result<()> {
     let (mut cluster, [_task]) =
         Cluster::with_web("fp-turns", Options::nodes(1).plane(Plane::Ebpf), STACK, [0])?;
     cluster.kill_agent(0)?;
+    let [state, bpf] = ["state", "bpf"].map(|dir| cluster.file(0, dir).display().to_string());
+    let words = ["leave", "--clean", "--state-dir", &state, "--bpf-dir", &bpf];
     std::thread::scope(|scope| {
-        let runs = [(); 4].map(|()| scope.spawn(|| cluster.cli(0, &["leave", "--clean"])));
+        let runs = [(); 4].map(|()| scope.spawn(|| cluster.cli(0, &words)));
         runs.into_iter().try_for_each(|run| run.join().unwrap().map(drop))
     })?;
     ensure!(pins(&cluster, 0).is_empty(), "{:?}", pins(&cluster, 0));
