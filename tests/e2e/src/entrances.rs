@@ -81,7 +81,7 @@ fn limit(cluster: &Cluster, client: &Node) -> Result<()> {
         for ((to, _), seen) in try_cells(client, &cells(cluster))? {
             let is_dockers = [HOST_MODE, PLAIN].contains(&to.port());
             ensure!(seen.is_some() == is_dockers, "{to}: {seen:?}");
-            let port = format!("no limits at *:{}/tcp", to.port());
+            let port = format!("no limits on *:{}/tcp", to.port());
             ensure!(findings.contains(&port) == is_dockers, "{to}: {findings}");
         }
         for ip in [client.ipv4().to_string(), client.ipv6().to_string()] {

@@ -62,7 +62,7 @@ fn neither_images_nor_forged_labels_take_the_traffic_of_services() -> Result<()>
     let said = cluster.apply(0, "services:\n  shop_web:\n    ports: ['8095:80']\n")?;
     let counts = "service shop_web: this file now overrides the labels of its containers";
     ensure!(said.contains(counts), "{said}");
-    cluster.wait_problem(1, "of container guest count")?;
+    cluster.wait_problem(1, "of container guest apply")?;
     answered::by_all_nodes(&cluster, 8095, 1)?;
     refused(&cluster.client, cluster.node(1).at(9090))
 }
