@@ -1,12 +1,18 @@
 //! Removes what an agent has left on a node.
 
-use std::fs::File;
+use std::{
+    fs::{File, TryLockError},
+    time::{Duration, Instant},
+};
 
 use portolan_config::Config;
 use portolan_model::with_causes;
 use portolan_netfilter::Watch;
 
 use crate::{components, runner::state_dir::StateDir, start::overlay_config};
+
+/// The longest wait for another clean-up on this node.
+const TURN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Removes everything of Portolan from the kernel and the disk. An error does not stop the removal of
 /// the rest.
@@ -34,9 +40,15 @@ pub(crate) fn node(config: &Config) -> Result<(), Vec<String>> {
 }
 
 /// Returns a lock on the network namespace. Another clean-up, such as the job of an interrupted `swarm uninstall`, would
-/// otherwise pass for a running agent. That false refusal is also the only harm if the lock is not available.
+/// otherwise pass for a running agent. That false refusal is the only harm if the lock is not available, and any user can hold it,
+/// so the wait is limited.
 fn wait_for_other_clean_ups() -> Option<File> {
     let namespace = File::open("/proc/self/ns/net").ok()?;
-    namespace.lock().ok()?;
+    let deadline = Instant::now() + TURN_TIMEOUT;
+    while matches!(namespace.try_lock(), Err(TryLockError::WouldBlock)) && Instant::now() < deadline
+    {
+        #[expect(clippy::disallowed_methods, reason = "a lock cannot be awaited with a deadline")]
+        std::thread::sleep(Duration::from_millis(100));
+    }
     Some(namespace)
 }

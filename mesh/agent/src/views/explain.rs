@@ -124,7 +124,7 @@ impl Facts {
             is_off_overlay: snapshot
                 .services
                 .get(id)
-                .is_some_and(|view| view.ports.is_empty() && view.service.networks.is_empty()),
+                .is_some_and(|view| !view.service.on_ingress() && view.service.networks.is_empty()),
         })
     }
 

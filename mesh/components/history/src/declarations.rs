@@ -20,6 +20,8 @@ pub(crate) fn keeps_tasks(old: &Service, new: &Service) -> bool {
         && old.endpoint_mode == new.endpoint_mode
         && old.delivery == new.delivery
         && old.health == new.health
+        // A task that cannot call its database may fail its health check.
+        && old.rules == new.rules
         && old.canary == new.canary
 }
 

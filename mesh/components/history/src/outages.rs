@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use forwarding::planes::PlanesStats;
 use portolan_api::{AffectedClients, Event, Loss};
 use portolan_model::{
-    Availability, NodeId, Protocol, ServiceId, ServiceState, ServiceView, Snapshot, Standing,
-    TaskId, TaskState,
+    Availability, NodeId, NodeState, Protocol, ServiceId, ServiceState, ServiceView, Snapshot,
+    Standing, TaskId, TaskState,
 };
 use serde::{Deserialize, Serialize};
 
@@ -376,8 +376,12 @@ fn loss(before: &Snapshot, after: &Snapshot, view: &ServiceView, now: u64) -> Ev
     let text = format!("lost its last healthy task{ports}, on {}{detail}", nodes.join(", "));
     let mut event = Kind::OutageBegan.of_service(view, text, now);
     let mut last = after.tasks_behind(view).filter(|task| ids.contains(&task.node));
+    let is_drained = |id: &NodeId| {
+        after.is_drained(id)
+            || after.nodes.get(id).is_some_and(|node| node.state == NodeState::Draining)
+    };
     let has_lost_node = last.any(|task| task.standing != Standing::Normal)
-        || ids.iter().any(|node| after.away.contains_key(node) || after.is_drained(node));
+        || ids.iter().any(|node| after.away.contains_key(node) || is_drained(node));
     event.loss = Some(if has_lost_node { Loss::Node } else { Loss::Task });
     event.names.extend(ids.iter().take(MAX_NODES).map(|id| before.node_name(id)));
     event

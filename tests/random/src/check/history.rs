@@ -42,6 +42,8 @@ struct Outage {
     least: Counts,
     /// The number of all clients that the ports have let in during its steps.
     clients: u64,
+    /// False once the Swarm service was scaled to 0, which is no outage.
+    is_wanted: bool,
 }
 
 /// The clients of an outage.
@@ -133,7 +135,7 @@ impl History {
                     _ => {}
                 }
             }
-            self.ongoing.insert(name, Outage { least: counts, clients: 0 });
+            self.ongoing.insert(name, Outage { least: counts, clients: 0, is_wanted: true });
         }
     }
 
@@ -175,6 +177,8 @@ impl History {
             }
         }
         for (name, mut outage) in std::mem::take(&mut self.ongoing) {
+            outage.is_wanted &= !after.is_swarm()
+                || after.services.get(&name).is_some_and(|service| service.wanted > 0);
             outage.clients += admitted(scene, prober, name).count() as u64;
             if matches!(step, Step::StartTask(..)) && after.has_serving_task(name) {
                 require_counts(
@@ -219,7 +223,7 @@ impl History {
 /// Checks the latest row of a service whose outage has affected clients.
 fn require_row(scene: Scene, name: Name, outage: &Outage, has_ended: bool) -> Result<()> {
     let state = scene.change.after;
-    if outage.least.held + outage.least.failed == 0 || has_previous(state) {
+    if outage.least.held + outage.least.failed == 0 || !outage.is_wanted || has_previous(state) {
         return Ok(());
     }
     // No datagram is held (docs/operate.md#history).
