@@ -6,7 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use portolan_firewall::{Family, Verdict};
+use ipnetwork::IpNetwork;
+use portolan_firewall::{Clients, Family, Verdict};
 
 use crate::{DataPlane, Frontend, FrontendAddress, FrontendSpec, PlaneKind, Planes, desired_cache};
 
@@ -116,12 +117,16 @@ impl FrontendStatus {
 
     /// Returns why clients are refused whom the firewall might let in: only the kernel can apply a rule, and their packets
     /// would not pass it. IPv6 clients count only `with_ipv6`.
-    pub fn refused_for_rules(&self, with_ipv6: bool) -> Option<String> {
+    ///
+    /// `allow` is the service's own list. The frontend's list is of no use here, because it already lacks the refused clients.
+    pub fn refused_for_rules(&self, allow: &[IpNetwork], with_ipv6: bool) -> Option<String> {
         let limits = self.limits.as_ref().filter(|limits| limits.undecided.is_none())?;
         let verdict = &limits.verdict;
+        let allowed =
+            if allow.is_empty() { Clients::all() } else { allow.iter().copied().collect() };
         let is_refused = |family: Family| {
             let mut refused =
-                verdict.by_docker_user.and(&family.clients()).and(&self.spec.policy.allow);
+                verdict.by_docker_user.and(&family.clients()).and(&allowed).less(&verdict.relayed);
             if limits.has_gate && self.is_on_fast_path(family) {
                 refused = refused.less(&verdict.gated).less(&verdict.screened);
             }
