@@ -353,6 +353,11 @@ fn a_limit_that_the_relay_cannot_apply_is_reported_until_it_is_moved() -> Result
     wait_until(PATIENCE, "the gate serves", || {
         cluster.takes_gate(node.at(8080), Protocol::Tcp).map(Some)
     })?;
+    wait_until(PATIENCE, "the gate's IPv4 clients raise no problem", || {
+        let findings = cluster.findings(0)?.join("\n");
+        ensure!(!findings.contains("8080/tcp: all clients"), "{findings}");
+        Ok(Some(()))
+    })?;
 
     limit_at("prerouting")?;
     cluster.wait_no_problem(0)?;
