@@ -76,7 +76,7 @@ pub(super) async fn turn_on(
     say(match attempt {
         Attempt::Encrypted => "The overlay is encrypted with WireGuard",
         Attempt::Impossible => {
-            "The overlay is not encrypted. Fix these problems and run `portolan encryption on`:"
+            "The overlay is not encrypted. Fix the following, then run `portolan encryption on`:"
         }
         Attempt::Unfinished => "The overlay is not encrypted on all nodes yet:",
     });
