@@ -13,7 +13,10 @@ use portolan_firewall::{Clients, Family};
 use portolan_model::{Protocol, Restrictions};
 use portolan_netfilter::{Table, list};
 
-use crate::list::{Carrier, Entrance, Role};
+use crate::{
+    list::{Carrier, Entrance, Role},
+    revision,
+};
 
 /// The name of the table.
 pub const TABLE: &str = "inet portolan_docker";
@@ -73,6 +76,8 @@ pub(crate) struct Rules {
     resolver: Option<Ipv4Addr>,
     /// The script with the additional rules for the time after a boot.
     pub reassigned: String,
+    /// The revision of the containers from which the rules were derived.
+    pub revision: u64,
 }
 
 /// The state of the table in the kernel.
@@ -80,7 +85,7 @@ pub(crate) struct Rules {
 pub(crate) enum FilterState {
     #[default]
     Current,
-    /// The table of an earlier agent stays until this one knows the cluster's services.
+    /// The table of an earlier agent stays until this one knows the cluster's services and the node's containers.
     Inherited,
     Failed(String),
 }
@@ -251,7 +256,10 @@ impl Rules {
                 "chain refuse {\nmeta l4proto tcp reject with tcp reset\nreject\n}\n",
             );
         }
-        if self.is_empty() { chains } else { format!("table {TABLE} {{\n{chains}}}\n") }
+        if self.is_empty() {
+            return chains;
+        }
+        format!("table {TABLE} {{\n{chains}{}}}\n", revision::chain(self.revision))
     }
 }
 

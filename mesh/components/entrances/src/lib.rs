@@ -13,6 +13,7 @@ mod local_services;
 mod owner;
 mod reassignment;
 mod report;
+mod revision;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -100,7 +101,9 @@ impl Entrances {
         tasks: &mut Tasks,
     ) -> Self {
         let (status, receiver) = watch::channel(None);
-        let (containers, file, writer) = cache::open(inputs.config.state_dir.join(FILE));
+        let (containers, file, writer) =
+            cache::open::<ContainerPorts>(inputs.config.state_dir.join(FILE));
+        let missed_revision = Some(revision::in_kernel()).filter(|it| *it > containers.revision);
         let mut follower = Follower {
             inputs: inputs.clone(),
             inventory: sandboxes.inventory.clone(),
@@ -111,6 +114,7 @@ impl Entrances {
             containers,
             filter: Filter::new(),
             awaits_containers: reassignment::is_loaded(),
+            missed_revision,
             file,
             status,
         };
@@ -160,6 +164,8 @@ struct Follower {
     filter: Filter,
     /// True after a boot, until the engine has listed its containers with their new addresses and ports.
     awaits_containers: bool,
+    /// The revision of the inherited table, if the file has an older one, until the engine has listed its containers.
+    missed_revision: Option<u64>,
     file: watch::Sender<ContainerPorts>,
     status: watch::Sender<Option<Arc<Status>>>,
 }
@@ -180,12 +186,18 @@ impl Follower {
     fn update(&mut self) {
         let snapshot = Arc::clone(&self.inputs.snapshots.borrow_and_update());
         let inventory = self.inventory.borrow_and_update().clone();
+        let restricted = self.containers.restricted();
         self.containers.update(&inventory, &snapshot, Instant::now());
         let known =
             self.engine.as_mut().and_then(|engine| engine.borrow_and_update().known.clone());
         let present = known.map(|it| it.wanted.loopback_services.clone()).unwrap_or_default();
         let is_current = inventory.is_complete && inventory.is_current;
         self.containers.local_services.update(&present, is_current, Instant::now());
+        if let Some(missed) = self.missed_revision.take_if(|_| is_current) {
+            self.containers.revision = missed + 1;
+        } else if self.missed_revision.is_none() && restricted != self.containers.restricted() {
+            self.containers.revision += 1;
+        }
         self.leave_engine_ports();
 
         let awaits_engine = !inventory.is_complete && self.is_engine_expected();
@@ -195,10 +207,11 @@ impl Follower {
             let Some(planes) = planes.as_ref() else { return };
             let list = list::entrances(planes, &snapshot, &inventory, &mut self.containers);
             let rules = Rules::new(&list, planes, self.inputs.config.dns_address);
-            (list, rules, planes.is_synced)
+            (list, rules, planes.is_synced && self.missed_revision.is_none())
         };
         publish(&self.file, self.containers.clone());
         let bridge_subnets = containers::bridge_subnets(&inventory);
+        rules.revision = self.containers.revision;
         let reassigned = reassignment::script(&list, &self.containers);
         let script = is_synced.then(|| rules.script() + &reassigned);
         self.awaits_containers &= !is_current;

@@ -1,5 +1,7 @@
 //! A service's list of allowed clients, at the ports that Docker serves.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, on_both_planes, rows};
 use portolan_testbed::{http_get, wait_until};
@@ -87,7 +89,9 @@ fn the_boot_filter_covers_the_port_and_the_address_that_docker_assigns_anew() ->
     cluster.docker(0, &format!("run -d --name guarded --network open -p 80 {allow} web:green"))?;
     wait_until(PATIENCE, "the filter is stored", || {
         let stored = std::fs::read_to_string(cluster.file(0, "state/boot-filter.json"))?;
-        Ok((stored.contains("reassigned_ports") && stored.contains("40000")).then_some(()))
+        let ports = std::fs::read_to_string(cluster.file(0, "state/ports.json"))?;
+        let has_rules = stored.contains("reassigned_ports") && stored.contains("40000");
+        Ok((has_rules && ports.contains("guarded")).then_some(()))
     })?;
     let places = |cluster: &Cluster| -> Result<[String; 2]> {
         let port = cluster.docker(0, "port guarded 80")?;
@@ -134,5 +138,52 @@ fn the_boot_filter_covers_the_port_and_the_address_that_docker_assigns_anew() ->
     cluster.engine_mut(0)?.start_again()?;
     wait_until(PATIENCE, "the rules end", || {
         Ok((!table(&cluster)?.contains("reassigned")).then_some(()))
+    })
+}
+
+#[test]
+fn an_agent_that_missed_a_container_keeps_its_rules_until_docker_answers() -> Result<()> {
+    let mut cluster = Cluster::start("dmissed", Options::nodes(1).on(Machines::Swarm))?;
+    cluster.load_images()?;
+    let friend = cluster.lab.client("c2")?;
+    let read = |cluster: &Cluster, name: &str| -> Result<String> {
+        Ok(std::fs::read_to_string(cluster.file(0, &format!("state/{name}")))?)
+    };
+    let stored_with = |cluster: &Cluster, name: &str, port: &str| {
+        wait_until(PATIENCE, "the port is stored", || {
+            Ok(Some(read(cluster, name)?).filter(|text| text.contains(port)))
+        })
+    };
+    let table = |cluster: &Cluster| -> Result<String> {
+        Ok(cluster.node(0).run(["nft", "list table inet portolan_docker"])?.stdout)
+    };
+    let run = format!("run -d -l portolan.allow={}", friend.ipv4());
+    cluster.docker(0, &format!("{run} -p 18081:80 web:blue"))?;
+    let earlier = stored_with(&cluster, "ports.json", "18081")?;
+    cluster.docker(0, &format!("{run} -p 18082:80 --restart always web:green"))?;
+    stored_with(&cluster, "boot-filter.json", "18082")?;
+
+    // The agent has crashed before it wrote the file, or the file is damaged.
+    for ports in [earlier.as_str(), "{"] {
+        cluster.kill_agent(0)?;
+        cluster.engine_mut(0)?.stop()?;
+        std::fs::write(cluster.file(0, "state/ports.json"), ports)?;
+        cluster.start_agent(0)?;
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(4) {
+            ensure!(table(&cluster)?.contains("18082"), "the agent has opened the port");
+            ensure!(
+                read(&cluster, "boot-filter.json")?.contains("18082"),
+                "a boot would open the port"
+            );
+        }
+
+        cluster.engine_mut(0)?.start_again()?;
+        stored_with(&cluster, "ports.json", "18082")?;
+    }
+
+    cluster.docker(0, &format!("{run} -p 18083:80 web:blue"))?;
+    wait_until(PATIENCE, "the table follows Docker again", || {
+        Ok(table(&cluster)?.contains("18083").then_some(()))
     })
 }
