@@ -195,7 +195,8 @@ impl Clients {
     }
 
     fn scope(&self) -> Option<Scope> {
-        let entrances = self.entrances.status.borrow().clone()?;
+        let entrances =
+            self.entrances.status.borrow().clone().filter(|it| !it.may_lack_containers)?;
         let overlay = self.forwarding.overlay.status();
         let overlay = overlay.borrow();
         let bridges =

@@ -37,7 +37,7 @@ pub(crate) struct ContainerPorts {
     /// True once the kernel has had IPVS. After a boot, Docker loads it just before it opens the mesh's first port.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_had_ipvs: bool,
-    /// The number of changes to the restricted containers (`revision.rs`).
+    /// The number of changes to the packet filter (`revision.rs`).
     pub revision: u64,
 }
 
@@ -141,13 +141,6 @@ impl ContainerPorts {
             container.bindings.iter().map(|binding| (*binding, container.owner.name.clone()))
         });
         EnginePorts { taken: taken.collect(), local_services: self.local_services.ids() }
-    }
-
-    /// Returns what the packet filter needs to know about each restricted container.
-    pub(crate) fn restricted(&self) -> Vec<impl PartialEq + use<>> {
-        let all = self.iter().filter(|it| !it.owner.restrictions.is_none());
-        all.map(|it| (it.owner.restrictions.clone(), it.bindings.clone(), it.direct.clone()))
-            .collect()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Published> {

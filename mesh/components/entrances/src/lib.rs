@@ -73,6 +73,8 @@ pub struct Status {
     script: Option<String>,
     /// True if the list is empty only because the agent has not made one yet.
     is_pending: bool,
+    /// True if the list comes from a file that is out of date, so that no packet filter may be derived from it.
+    pub may_lack_containers: bool,
 }
 
 impl Status {
@@ -104,6 +106,11 @@ impl Entrances {
         let (containers, file, writer) =
             cache::open::<ContainerPorts>(inputs.config.state_dir.join(FILE));
         let missed_revision = Some(revision::in_kernel()).filter(|it| *it > containers.revision);
+        if missed_revision.is_some() {
+            tracing::warn!(
+                "{FILE} is out of date, so the restrictions on Docker's ports stay unchanged until Docker lists its containers"
+            );
+        }
         let mut follower = Follower {
             inputs: inputs.clone(),
             inventory: sandboxes.inventory.clone(),
@@ -114,6 +121,7 @@ impl Entrances {
             containers,
             filter: Filter::new(),
             awaits_containers: reassignment::is_loaded(),
+            rules: None,
             missed_revision,
             file,
             status,
@@ -164,7 +172,9 @@ struct Follower {
     filter: Filter,
     /// True after a boot, until the engine has listed its containers with their new addresses and ports.
     awaits_containers: bool,
-    /// The revision of the inherited table, if the file has an older one, until the engine has listed its containers.
+    /// The rules for which the revision was last raised.
+    rules: Option<Rules>,
+    /// The revision of the table in the kernel, while the file is out of date and the engine has not listed its containers.
     missed_revision: Option<u64>,
     file: watch::Sender<ContainerPorts>,
     status: watch::Sender<Option<Arc<Status>>>,
@@ -186,17 +196,14 @@ impl Follower {
     fn update(&mut self) {
         let snapshot = Arc::clone(&self.inputs.snapshots.borrow_and_update());
         let inventory = self.inventory.borrow_and_update().clone();
-        let restricted = self.containers.restricted();
         self.containers.update(&inventory, &snapshot, Instant::now());
         let known =
             self.engine.as_mut().and_then(|engine| engine.borrow_and_update().known.clone());
         let present = known.map(|it| it.wanted.loopback_services.clone()).unwrap_or_default();
         let is_current = inventory.is_complete && inventory.is_current;
         self.containers.local_services.update(&present, is_current, Instant::now());
-        if let Some(missed) = self.missed_revision.take_if(|_| is_current) {
+        if let Some(missed) = self.missed_revision.take_if(|_| inventory.is_complete) {
             self.containers.revision = missed + 1;
-        } else if self.missed_revision.is_none() && restricted != self.containers.restricted() {
-            self.containers.revision += 1;
         }
         self.leave_engine_ports();
 
@@ -209,6 +216,10 @@ impl Follower {
             let rules = Rules::new(&list, planes, self.inputs.config.dns_address);
             (list, rules, planes.is_synced && self.missed_revision.is_none())
         };
+        if self.missed_revision.is_none() && self.rules.as_ref() != Some(&rules) {
+            self.rules = Some(rules.clone());
+            self.containers.revision += 1;
+        }
         publish(&self.file, self.containers.clone());
         let bridge_subnets = containers::bridge_subnets(&inventory);
         rules.revision = self.containers.revision;
@@ -231,6 +242,7 @@ impl Follower {
             filter: self.filter.state.clone(),
             script,
             is_pending: false,
+            may_lack_containers: self.missed_revision.is_some(),
         };
         publish(&self.status, Some(Arc::new(status)));
     }

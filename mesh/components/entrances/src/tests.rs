@@ -98,6 +98,7 @@ impl Node {
         let status = Status {
             script: None,
             is_pending: false,
+            may_lack_containers: false,
             list: list::entrances(&planes, &self.cx.snapshot, &inventory, &mut self.containers),
             on_host_network: containers::on_host_network(&inventory, &self.cx.snapshot),
             unknown_ports: self.containers.unknown(),

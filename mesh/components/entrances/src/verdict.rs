@@ -66,7 +66,7 @@ pub(crate) fn judge(
         match filter {
         FilterState::Current => Verdict::Enforced(PACKET_FILTER),
         FilterState::Inherited => Verdict::NotEnforced(
-            "the agent has not heard from the cluster or from Docker yet, so the previous agent's packet filter is still in place".to_owned(),
+            "the agent is still waiting for the cluster or for Docker's list of containers, so the previous agent's packet filter is still in place".to_owned(),
         ),
         FilterState::Failed(reason) => Verdict::NotEnforced(reason.clone()),
     }

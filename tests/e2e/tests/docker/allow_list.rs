@@ -169,14 +169,14 @@ fn an_agent_that_missed_a_container_keeps_its_rules_until_docker_answers() -> Re
         cluster.engine_mut(0)?.stop()?;
         std::fs::write(cluster.file(0, "state/ports.json"), ports)?;
         cluster.start_agent(0)?;
-        let started = Instant::now();
-        while started.elapsed() < Duration::from_secs(4) {
-            ensure!(table(&cluster)?.contains("18082"), "the agent has opened the port");
-            ensure!(
-                read(&cluster, "boot-filter.json")?.contains("18082"),
-                "a boot would open the port"
-            );
-        }
+        cluster.wait_node_ready(0)?;
+        let ready = Instant::now();
+        let are_kept = wait_until(PATIENCE, "the agent has had time to write both", || {
+            let both = [table(&cluster).unwrap_or_default(), read(&cluster, "boot-filter.json")?];
+            let are_kept = both.iter().all(|rules| rules.contains("18082"));
+            Ok((!are_kept || ready.elapsed() > Duration::from_secs(3)).then_some(are_kept))
+        })?;
+        ensure!(are_kept, "the agent has opened the port");
 
         cluster.engine_mut(0)?.start_again()?;
         stored_with(&cluster, "ports.json", "18082")?;
