@@ -124,7 +124,10 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
     for note in &explained.notes {
         let _ = writeln!(text, "\nNote: {note}");
     }
-    status::problems(text, &by_problem(explained), paint);
+    // No node has looked at a service that Portolan does not monitor.
+    if !explained.nodes.is_empty() {
+        status::problems(text, &by_problem(explained), paint);
+    }
 }
 
 /// Adds a table of a service and its canaries, with the sums of all nodes.

@@ -84,6 +84,7 @@ fn services_off_the_overlay_are_explained(cluster: &Cluster) -> Result<()> {
     wait_until(PATIENCE, "a worker has the advice for dnsrr", || {
         let explained = sh(worker, "$PORTOLAN explain direct")?;
         ensure!(explained.contains("recreate the service"), "{explained}");
+        ensure!(!explained.contains("No problems"), "{explained}");
         Ok(Some(()))
     })?;
     sh(manager, "docker service rm direct").map(drop)
