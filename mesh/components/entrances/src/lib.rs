@@ -105,7 +105,8 @@ impl Entrances {
         let (status, receiver) = watch::channel(None);
         let (containers, file, writer) =
             cache::open::<ContainerPorts>(inputs.config.state_dir.join(FILE));
-        let missed_revision = Some(revision::in_kernel()).filter(|it| *it > containers.revision);
+        let missed_revision =
+            Some(revision::in_kernel(TABLE)).filter(|it| *it > containers.revision);
         if missed_revision.is_some() {
             tracing::warn!(
                 "{FILE} is out of date, so the restrictions on Docker's ports stay unchanged until Docker lists its containers"

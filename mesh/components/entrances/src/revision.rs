@@ -3,15 +3,13 @@
 
 use portolan_netfilter::comments;
 
-use crate::filter::TABLE;
-
 /// The start of the comment that has the revision.
 const COMMENT: &str = "revision of ports.json: ";
 
 /// Returns the revision from which the table in the kernel was written, or 0 if it names none.
-pub(crate) fn in_kernel() -> u64 {
+pub(crate) fn in_kernel(table: &str) -> u64 {
     // A table that cannot be read cannot be written either, and the filter reports that.
-    let comments = comments(TABLE).unwrap_or_default();
+    let comments = comments(table).unwrap_or_default();
     comments.iter().find_map(|it| it.strip_prefix(COMMENT)?.parse().ok()).unwrap_or_default()
 }
 
