@@ -41,7 +41,7 @@ fn dockers_own_data_path_stays_encrypted() -> Result<()> {
     println!("{refusal}");
     ensure!(refusal.contains("node n2") && refusal.contains("behind NAT"), "{refusal}");
     let state = cluster.cli(0, &["encryption"])?;
-    ensure!(state.contains("overlay: off"), "{state}");
+    ensure!(state.contains("Overlay encryption: off"), "{state}");
 
     cluster.docker(1, "swarm leave")?;
     cluster.docker(1, &format!("{join} {worker} --data-path-addr {second}"))?;

@@ -17,7 +17,7 @@ fn the_released_package_makes_a_cluster_and_leaves_nothing() -> Result<()> {
     let machines = install_cluster(&cluster, &repository("target/packages").canonicalize()?)?;
     let has_wireguard = cluster.client.output("ip link add wg type wireguard".split(' '))?.status;
     let state = machines[0].run(&["portolan", "encryption"])?;
-    ensure!(state.contains("overlay: on") == has_wireguard.success(), "{state}");
+    ensure!(state.contains("Overlay encryption: on") == has_wireguard.success(), "{state}");
 
     // An upgrade replaces the agent in place, and keeps a connection through the fast path of both nodes.
     let connection = connect_through_both(&cluster, &machines)?;

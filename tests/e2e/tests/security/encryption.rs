@@ -16,8 +16,11 @@ fn a_cluster_in_clear_text_remembers_that_encryption_is_turned_off() -> Result<(
     // The outcome depends on the kernel, and either ends the choice.
     let output = cluster.try_cli(0, &["encryption", "on"])?;
     let has_wireguard = cluster.client.output("ip link add wg type wireguard".split(' '))?.status;
-    let expected =
-        if has_wireguard.success() { "overlay: on" } else { "this kernel has no WireGuard" };
+    let expected = if has_wireguard.success() {
+        "Overlay encryption: on"
+    } else {
+        "this kernel has no WireGuard"
+    };
     let printed = output.stdout + &output.stderr;
     ensure!(printed.contains(expected), "{printed}");
     ensure!(has_wireguard.success() || printed.matches(expected).count() == 3, "{printed}");

@@ -43,7 +43,7 @@ fn containers(engines: [&Engine; 2]) -> Result<Vec<String>> {
 /// Checks the runs after a finished installation. Only on a kernel without WireGuard is there something to try again.
 fn later_runs_encrypt_unless_told_not_to(manager: &Engine) -> Result<()> {
     let tries = |line: &str| anyhow::Ok(sh(manager, line)?.contains("The overlay is "));
-    let is_on = sh(manager, "$PORTOLAN encryption")?.contains("overlay: on");
+    let is_on = sh(manager, "$PORTOLAN encryption")?.contains("Overlay encryption: on");
     let printed = sh(manager, INSTALL)?;
     ensure!(printed.contains("2 of 2 nodes, without encryption.") != is_on, "{printed}");
     sh(manager, "$PORTOLAN encryption off")?;
