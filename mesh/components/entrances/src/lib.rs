@@ -105,9 +105,10 @@ impl Entrances {
         let (status, receiver) = watch::channel(None);
         let (containers, file, writer) =
             cache::open::<ContainerPorts>(inputs.config.state_dir.join(FILE));
-        let missed_revision =
-            Some(revision::in_kernel(TABLE)).filter(|it| *it > containers.revision);
-        if missed_revision.is_some() {
+        let table_revision = revision::in_kernel(TABLE);
+        let is_file_behind = table_revision > containers.revision;
+        let missed_revision = is_file_behind.then_some(table_revision);
+        if is_file_behind {
             tracing::warn!(
                 "{FILE} is out of date, so the restrictions on Docker's ports stay unchanged until Docker lists its containers"
             );
