@@ -2,7 +2,7 @@
 //!
 //! A pattern matches the line `SUBJECT: QUESTION: CHANGE` of a report, and `*` stands for any text.
 
-/// A difference that users want. `docs/swarm.md` prints the table.
+/// A difference that users want. `tests/parity/README.md` prints the table.
 #[derive(Debug)]
 pub(crate) struct Intended {
     difference: &'static str,
@@ -13,7 +13,7 @@ pub(crate) struct Intended {
 const INTENDED: &[Intended] = &[
     Intended {
         difference: "A task sees the client's address instead of the address of Swarm's load balancer",
-        reason: "Logs, rate limits and address rules in your servers need it. A client with one of the task's own addresses gets [a stand-in](networks.md#where-clients-arrive)",
+        reason: "Logs, rate limits and address rules in your servers need it. A client with one of the task's own addresses gets [a stand-in](../../docs/networks.md#where-clients-arrive)",
         patterns: &["inside: inside-task: the address of a client: the client's own"],
     },
     Intended {
@@ -74,7 +74,7 @@ const INTENDED: &[Intended] = &[
     },
     Intended {
         difference: "With `portolan.publish`, a host process comes from the `ingress` subnet instead of Docker's gateway, and a local container from the node's address",
-        reason: "The task may be on another node. Update your [trusted proxies](docker.md)",
+        reason: "The task may be on another node. Update your [trusted proxies](../../docs/docker.md)",
         patterns: &[],
     },
     Intended {
@@ -83,7 +83,7 @@ const INTENDED: &[Intended] = &[
         patterns: &["sockets: *: Tcp(View) *: SO_ORIGINAL_DST: 0"],
     },
     Intended {
-        difference: "With `portolan.publish`, datagrams over 1,422 bytes that forbid fragmentation do not cross to another node. IPv6 and the encrypted relay have [their own limits](edge-cases.md#packet-sizes)",
+        difference: "With `portolan.publish`, datagrams over 1,422 bytes that forbid fragmentation do not cross to another node. IPv6 and the encrypted relay have [their own limits](../../docs/edge-cases.md#packet-sizes)",
         reason: "The overlay needs room for its headers, as Swarm's does. Most senders lose one datagram, and then fragment the rest",
         patterns: &[
             "sockets: *label-other*: Udp(Echo) * (large with DF): *",
@@ -161,8 +161,8 @@ mod tests {
     fn the_manual_prints_the_intended_differences() {
         let rows = INTENDED.iter().map(|row| format!("| {} | {} |\n", row.difference, row.reason));
         let table = format!("| difference | reason |\n|---|---|\n{}\n", rows.collect::<String>());
-        let manual = include_str!("../../../docs/swarm.md");
-        assert!(manual.contains(&table), "docs/swarm.md needs this table:\n{table}");
+        let manual = include_str!("../README.md");
+        assert!(manual.contains(&table), "tests/parity/README.md needs this table:\n{table}");
     }
 
     #[test]
