@@ -4,7 +4,7 @@ version: "3.9"
 
 services:
   agent:
-    image: ${PORTOLAN_IMAGE:-portolan:0.7.0}
+    image: ${PORTOLAN_IMAGE:-portolan:0.8.0}
     command: ["agent", "--key-file", "/etc/portolan.key"]
     environment:
       PORTOLAN_BPF_DIR: /host/bpf/portolan

@@ -185,7 +185,7 @@ fn image(text: &str) -> Result<String, String> {
     if begins_well && text.chars().all(is_allowed) && !text.contains("..") {
         return Ok(text.to_owned());
     }
-    Err("not a valid image name; use one such as registry.example.com/portolan:0.7.0".to_owned())
+    Err("not a valid image name; use one such as registry.example.com/portolan:0.8.0".to_owned())
 }
 
 fn program(text: &str) -> Result<String, String> {
