@@ -35,6 +35,24 @@ pub struct AddressRow {
     pub moved: Option<AddressMove>,
     /// The problems of the address.
     pub problems: Vec<String>,
+    /// The services with `local_first` that draw it to their tasks.
+    #[serde(default)]
+    pub drawn_by: Vec<String>,
+    /// Why it is not on the node of such a task.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delay: Option<AddressDelay>,
+}
+
+/// Why an address has not followed a task. Its clients are served all the same, through the holder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddressDelay {
+    /// The node that the reason is about: that of the task, or the one with an old agent.
+    pub node: String,
+    /// `settling`, `update`, `fault`, `failed`, `no_candidate`, `not_ready`, `serves_less`, `no_fast_path`, `other_service` or
+    /// `old_agent`.
+    pub reason: String,
+    /// The reason, for people.
+    pub text: String,
 }
 
 /// The arrival of an address at its holder.

@@ -59,6 +59,9 @@ pub struct ExplainedService {
     /// The callers that its `hold` does not cover.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unheld_callers: Vec<UnheldCaller>,
+    /// The floating addresses that it declares, or names in a port.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<crate::AddressRow>,
 }
 
 /// A service with canaries, or one of these.

@@ -74,7 +74,7 @@ use serde::{Deserialize, Serialize};
 
 pub use portolan_provider::TaskLocator;
 
-pub use addresses::{AddAddress, AddressMove, AddressRow};
+pub use addresses::{AddAddress, AddressDelay, AddressMove, AddressRow};
 pub use allow_lists::{
     AllowListChanged, AllowListRow, AllowListRows, AllowedBy, RemoveAllowList, ReplaceAllowList,
 };

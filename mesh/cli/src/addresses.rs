@@ -1,6 +1,6 @@
 //! The commands that add, remove and list floating addresses.
 
-use std::{fmt::Write as _, net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr, time::Duration};
 
 use clap::{
     Subcommand,
@@ -102,8 +102,10 @@ pub(super) async fn list(client: &Client, Listing { format }: Listing) -> Result
 fn table(rows: &[AddressRow]) -> String {
     let mut table =
         Table::new(["ADDRESS", "MODE", "HOLDER", "CANDIDATES", "SERVICES", "LAST MOVE"]);
-    let mut problems = String::new();
+    let mut remarks = String::new();
     for row in rows {
+        let services: BTreeSet<&String> = row.services.iter().chain(&row.drawn_by).collect();
+        let services: Vec<&String> = services.into_iter().collect();
         let moved = row.moved.as_ref().map(|it| format!("{} ago: {}", duration(it.age_s), it.text));
         table.row([
             row.address.to_string(),
@@ -114,12 +116,15 @@ fn table(rows: &[AddressRow]) -> String {
             ),
             shorten(&row.holders, SHOWN),
             shorten(&row.candidates, SHOWN),
-            shorten(&row.services, SHOWN),
+            shorten(&services, SHOWN),
             moved.unwrap_or_default(),
         ]);
+        if let Some(delay) = &row.delay {
+            let _ = writeln!(remarks, "note: address {}: {}", row.address, delay.text);
+        }
         for problem in &row.problems {
-            let _ = writeln!(problems, "problem: address {}: {problem}", row.address);
+            let _ = writeln!(remarks, "problem: address {}: {problem}", row.address);
         }
     }
-    table.render() + &problems
+    table.render() + &remarks
 }

@@ -131,6 +131,16 @@ fn service(text: &mut String, explained: &ExplainedService, paint: Paint) {
             if rules.audit { "; `policy` is audit, so other calls are only counted" } else { "" };
         let _ = writeln!(text, "Its rules allow calls from {from} and to {to}{audit}");
     }
+    for address in &explained.addresses {
+        let holders = if address.holders.is_empty() {
+            "no node".to_owned()
+        } else {
+            shorten(&address.holders, 3)
+        };
+        let delay =
+            address.delay.as_ref().map(|delay| format!("; {}", delay.text)).unwrap_or_default();
+        let _ = writeln!(text, "Its floating address {} is on {holders}{delay}", address.address);
+    }
     for note in &explained.notes {
         let _ = writeln!(text, "\nNote: {note}");
     }
@@ -163,7 +173,7 @@ fn sides(text: &mut String, explained: &ExplainedService) {
     );
 }
 
-/// Lists each problem once, with the nodes that have it.
+/// Lists each problem once, with the nodes that have it, and then those of the service's floating addresses.
 fn by_problem(explained: &ExplainedService) -> Vec<String> {
     let mut problems: Vec<(&str, Vec<&str>)> = Vec::new();
     for node in &explained.nodes {
@@ -182,7 +192,10 @@ fn by_problem(explained: &ExplainedService) -> Vec<String> {
             format!("{}: {problem}", shorten(&nodes, 3))
         }
     });
-    named.collect()
+    let of_addresses = explained.addresses.iter().flat_map(|row| {
+        row.problems.iter().map(|problem| format!("address {}: {problem}", row.address))
+    });
+    named.chain(of_addresses).collect()
 }
 
 /// Shows one line for each check, followed by the differences.

@@ -195,6 +195,21 @@ pub struct AddressPart {
     #[n(4)]
     #[serde(skip)]
     pub offered_to: Option<NodeId>,
+    /// Why the holder still has the address, although such a task runs elsewhere.
+    #[n(5)]
+    #[serde(skip)]
+    pub delay: Option<MoveDelay>,
+}
+
+/// What keeps an address from the node of a task that draws it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct MoveDelay {
+    /// The task's node.
+    #[n(0)]
+    pub node: NodeId,
+    /// One of the words in `docs/addresses.md`.
+    #[n(1)]
+    pub reason: String,
 }
 
 impl AddressPart {

@@ -61,7 +61,7 @@ pub use first_check::{CheckTimes, FirstCheck};
 pub use floating::{
     AddressDeclaration, AddressError, AddressMode, AddressOptions, AddressPart, AddressView,
     Attraction, Candidate, Claim, DrawingService, Fitness, Floating, HostService, HostServices,
-    MAX_ADDRESSES, ServiceAddresses, Shortfall, parse_floating, parse_link,
+    MAX_ADDRESSES, MoveDelay, ServiceAddresses, Shortfall, parse_floating, parse_link,
 };
 pub use id::{NameError, NetworkName, NodeId, ServiceId, TaskId};
 pub use ingress::{

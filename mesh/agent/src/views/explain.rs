@@ -121,6 +121,7 @@ impl Facts {
             sides: self.sides(id),
             notes: self.slow_update_warning(id).into_iter().collect(),
             unheld_callers: Vec::new(),
+            addresses: floating::Report { cx: &self.cx }.addresses_of(snapshot.services.get(id)?),
             encrypted: self.encryption().is_encrypted(),
             is_off_overlay: snapshot
                 .services
@@ -149,6 +150,7 @@ impl Facts {
             sides: Vec::new(),
             notes: [unserved].into_iter().chain(advice).collect(),
             unheld_callers: Vec::new(),
+            addresses: floating::Report { cx: &self.cx }.addresses_of(view),
         })
     }
 

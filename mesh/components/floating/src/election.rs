@@ -188,6 +188,7 @@ impl Election {
             problem: stranger.map(answered_by).or(intruder),
             forbids: false,
             offered_to: at.offered_to.filter(|_| self.holds()),
+            delay: None,
         }
     }
 

@@ -8,8 +8,8 @@ use std::{
 };
 
 use portolan_model::{
-    AddressPart, AddressView, Claim, DrawingService, Fitness, NodeId, Service, Shortfall, Snapshot,
-    TaskId, TaskState,
+    AddressPart, AddressView, Claim, DrawingService, Fitness, MoveDelay, NodeId, Service,
+    Shortfall, Snapshot, TaskId, TaskState, TaskView,
 };
 
 /// The reason of a claim that follows a task.
@@ -63,7 +63,7 @@ impl Following {
         }
 
         let before = self.plan.take();
-        let plan = at.plan().filter(|plan| self.failed.as_ref() != Some(plan))?;
+        let plan = at.plan().filter(|plan| !at.is_updating() && !self.has_failed(plan))?;
         let since = before.filter(|(old, _)| *old == plan).map_or(at.now, |(_, since)| since);
         let node = plan.node;
         self.plan = Some((plan, since));
@@ -71,27 +71,54 @@ impl Following {
         self.is_offered = at.now - since >= at.window() && !at.has_just_failed(node);
         self.is_offered.then_some(node)
     }
+
+    /// Returns why a service's clients still have to pass this node, or `None` if none have to.
+    pub(super) fn delay(&self, at: &Outlook<'_>) -> Option<MoveDelay> {
+        let distant = at.services.iter().filter(|service| !service.nodes.contains(&at.snapshot.me));
+        let nodes: Vec<NodeId> = distant.flat_map(|service| &service.nodes).copied().collect();
+
+        let (node, reason) = match at.plan() {
+            Some(plan) if at.is_updating() => (plan.node, "update"),
+            Some(plan) if self.has_failed(&plan) => (plan.node, "failed"),
+            Some(plan) if at.has_just_failed(plan.node) => (plan.node, "fault"),
+            Some(plan) => (plan.node, "settling"),
+            None => match nodes.iter().copied().find(|node| at.is_closer(*node)) {
+                Some(node) => (node, at.flaw(node).unwrap_or("not_ready")),
+                None => (*nodes.first()?, "other_service"),
+            },
+        };
+        Some(MoveDelay { node, reason: reason.to_owned() })
+    }
+
+    fn has_failed(&self, plan: &Plan) -> bool {
+        self.failed.as_ref() == Some(plan)
+    }
 }
 
 impl Outlook<'_> {
     fn plan(&self) -> Option<Plan> {
-        let me = self.snapshot.me;
-        let own = self.services_on(me);
-        // A node must lose none of the holder's services, or two services could pull the address back and forth.
-        let is_closer = |node: NodeId| {
-            let its = self.services_on(node);
-            its.len() > own.len() && its.is_superset(&own)
-        };
         let mut successors = self.successors.iter().copied();
-        let node = successors.find(|node| is_closer(*node) && self.is_as_good(*node))?;
+        let node = successors.find(|node| self.is_closer(*node) && self.flaw(*node).is_none())?;
+        let tasks = self.tasks().map(|view| (view.task.id.clone(), view.node, view.state));
+        Some(Plan { node, tasks: tasks.collect() })
+    }
 
-        let ids = self.services.iter().map(|service| &service.view.service.id);
-        let tasks = ids.flat_map(|id| self.snapshot.tasks_of(id));
-        let tasks: Vec<_> = tasks.map(|it| (it.task.id.clone(), it.node, it.state)).collect();
+    fn tasks(&self) -> impl Iterator<Item = &TaskView> {
+        self.services.iter().flat_map(|service| self.snapshot.tasks_of(&service.view.service.id))
+    }
 
-        let is_updating = self.services.iter().any(|service| service.view.service.is_updating)
-            || tasks.iter().any(|(_, node, state)| (*node, *state) == (me, TaskState::Starting));
-        (!is_updating).then_some(Plan { node, tasks })
+    fn is_updating(&self) -> bool {
+        let is_starting_here =
+            |view: &TaskView| view.node == self.snapshot.me && view.state == TaskState::Starting;
+        self.services.iter().any(|service| service.view.service.is_updating)
+            || self.tasks().any(is_starting_here)
+    }
+
+    /// Returns true if a node adds a service and loses none. Otherwise two services could pull the address back and forth.
+    fn is_closer(&self, node: NodeId) -> bool {
+        let own = self.services_on(self.snapshot.me);
+        let its = self.services_on(node);
+        its.len() > own.len() && its.is_superset(&own)
     }
 
     /// Returns the indexes of the services that have a task on a node.
@@ -100,15 +127,23 @@ impl Outlook<'_> {
         all.filter(|(_, service)| service.nodes.contains(&node)).map(|(index, _)| index).collect()
     }
 
-    /// Returns true if no stronger preference speaks against a node.
-    fn is_as_good(&self, node: NodeId) -> bool {
+    /// Returns the stronger preference that speaks against a node, as the reason of a [`MoveDelay`].
+    fn flaw(&self, node: NodeId) -> Option<&'static str> {
         let me = self.snapshot.me;
-        let is_fast = |node| self.snapshot.node(&node).is_some_and(|it| it.fast_path);
-        let part = self.view.parts.get(&node);
+        let is_fast = |node| self.snapshot.node(&node).is_some_and(|node| node.fast_path);
+        let Some(candidate) = self.view.parts.get(&node).and_then(|part| part.candidate) else {
+            return Some("no_candidate");
+        };
 
-        part.is_some_and(|part| part.fitness() == Fitness::Ready && !part.is_doubtful())
-            && (self.shortfall)(node) <= (self.shortfall)(me)
-            && is_fast(node) >= is_fast(me)
+        if candidate.is_doubtful {
+            Some("failed")
+        } else if (self.shortfall)(node) > (self.shortfall)(me) {
+            Some("serves_less")
+        } else if candidate.fitness != Fitness::Ready {
+            Some("not_ready")
+        } else {
+            (is_fast(me) && !is_fast(node)).then_some("no_fast_path")
+        }
     }
 
     fn has_just_failed(&self, node: NodeId) -> bool {

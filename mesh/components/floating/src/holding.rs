@@ -11,7 +11,7 @@ use base::now_ms;
 use portolan_config::Config;
 use portolan_model::{
     AddressMode, AddressOptions, AddressPart, AddressView, Claim, DrawingService, Fitness,
-    HostServices, NodeId, Shortfall, Snapshot, with_causes,
+    HostServices, MoveDelay, NodeId, Shortfall, Snapshot, with_causes,
 };
 use portolan_overlay::{AddressLink, Leases, Misfit, OverlayError};
 
@@ -111,6 +111,7 @@ impl Holding {
         let (fitness, is_new) = (self.fitness(round, view, &shortfall), self.lease.is_none());
         let (heard, echoes) = wire.as_deref().map(Wire::news).unwrap_or_default();
         self.runs.advance(round.config, ip, round.now);
+        let (offered_to, delay) = self.offer(round, (options, view), &shortfall);
         let situation = Situation {
             snapshot: round.snapshot,
             ip,
@@ -126,7 +127,7 @@ impl Holding {
             group: round.group,
             holds_leader: round.holds_leader,
             is_leader_drawn: round.is_leader_drawn,
-            offered_to: self.offer(round, (options, view), &shortfall),
+            offered_to,
             heard: &heard,
             echoes: &echoes,
             command: self.runs.state(),
@@ -162,22 +163,23 @@ impl Holding {
         });
         let problem = decision.part.problem.or(self.runs.problem()).or(lost_route);
         decision.part.problem = problem.map(shortened);
+        decision.part.delay = delay.filter(|_| self.election.holds());
         (decision.part, decision.is_urgent || self.runs.is_busy())
     }
 
-    /// Returns the node to which this one offers the address that it holds.
+    /// Returns the node to which this one offers the address that it holds, and why the address has not followed its task yet.
     fn offer(
         &mut self,
         round: &Round<'_>,
         (options, view): (&AddressOptions, &AddressView),
         shortfall: &dyn Fn(NodeId) -> Shortfall,
-    ) -> Option<NodeId> {
+    ) -> (Option<NodeId>, Option<MoveDelay>) {
         let is_free = options.mode != AddressMode::Routed && round.holds_leader.is_none();
         let Some(claim) = self.election.claim().filter(|claim| is_free && !claim.is_pending) else {
             self.following = Following::default();
-            return None;
+            return (None, None);
         };
-        let node = self.following.offer(&Outlook {
+        let outlook = Outlook {
             snapshot: round.snapshot,
             view,
             claim,
@@ -187,9 +189,10 @@ impl Holding {
             default_hold_ms: round.config.hold_ms,
             now: round.now,
             now_ms: now_ms(),
-        });
+        };
+        let node = self.following.offer(&outlook);
         // This node's command might finish after the other's, and take the address back in the cloud.
-        node.filter(|_| !self.runs.is_busy())
+        (node.filter(|_| !self.runs.is_busy()), self.following.delay(&outlook))
     }
 
     /// Returns the node's fitness for the address. It is impaired if a ready node would serve more of the clients.

@@ -3,9 +3,10 @@
 use std::{net::IpAddr, time::UNIX_EPOCH};
 
 use base::Context;
-use portolan_api::{AddressMove, AddressRow, Code, Problem, Subject};
+use portolan_api::{AddressDelay, AddressMove, AddressRow, Code, Problem, Subject};
 use portolan_model::{
-    AddressMode, AddressOptions, AddressView, Claim, Fitness, HostServices, NodeId,
+    AddressMode, AddressOptions, AddressView, Attraction, Claim, Fitness, HostServices, MoveDelay,
+    NodeId, ServiceView,
 };
 
 /// The number of nodes whose problems with one address are listed.
@@ -24,12 +25,23 @@ impl Report<'_> {
             return Vec::new();
         }
         let services = HostServices::of(&self.cx.snapshot);
+        let attraction = Attraction::of(&self.cx.snapshot);
         let rows = self.cx.snapshot.floating().map(|(ip, options, view)| {
-            let mut row = self.address(ip, options, view);
+            let mut row = self.address(&attraction, (ip, options, view));
             row.problems.extend(self.dead_ports(&services, (ip, options, view)));
             row
         });
         rows.collect()
+    }
+
+    /// Returns the addresses that a service declares, or names in a port.
+    pub fn addresses_of(&self, view: &ServiceView) -> Vec<AddressRow> {
+        let mut rows = self.addresses();
+        rows.retain(|row| {
+            row.services.contains(&view.service.name)
+                || view.ports.iter().any(|port| port.address == Some(row.address))
+        });
+        rows
     }
 
     /// Returns the problems of all addresses.
@@ -42,7 +54,11 @@ impl Report<'_> {
         })
     }
 
-    fn address(&self, address: IpAddr, options: &AddressOptions, view: &AddressView) -> AddressRow {
+    fn address(
+        &self,
+        attraction: &Attraction<'_>,
+        (address, options, view): (IpAddr, &AddressOptions, &AddressView),
+    ) -> AddressRow {
         let snapshot = &self.cx.snapshot;
         let names = |nodes: &mut dyn Iterator<Item = NodeId>| {
             let mut names: Vec<String> = nodes.map(|node| snapshot.node_name(&node)).collect();
@@ -67,6 +83,19 @@ impl Report<'_> {
                 no_candidate(options)
             });
         }
+
+        let mut drawing = attraction.wanting(address, view);
+        drawing.retain(|_| options.mode != AddressMode::Routed);
+        let drawn_by: Vec<String> =
+            drawing.iter().map(|service| service.view.service.name.clone()).collect();
+        let delay = claims.first().and_then(|(holder, _)| match attraction.outdated {
+            Some(node) => {
+                let is_distant = drawing.iter().any(|service| !service.nodes.contains(holder));
+                is_distant.then(|| MoveDelay { node, reason: "old_agent".to_owned() })
+            }
+            None => view.parts.get(holder)?.delay.clone(),
+        });
+
         AddressRow {
             address,
             options: options.clone(),
@@ -74,9 +103,32 @@ impl Report<'_> {
             services: view.services.clone(),
             holders,
             candidates,
-            moved: claims.first().map(|(_, claim)| self.moved(claim)),
+            moved: claims.first().map(|(_, claim)| self.moved(claim, &drawn_by)),
             problems,
+            drawn_by,
+            delay: delay.map(|delay| self.delay(delay)),
         }
+    }
+
+    fn delay(&self, MoveDelay { node, reason }: MoveDelay) -> AddressDelay {
+        let node = self.cx.snapshot.node_name(&node);
+        let stays = |why: &str| format!("it cannot follow the task to {node}, because {why}");
+        let text = match reason.as_str() {
+            "settling" => format!(
+                "it follows the task to {node} once the tasks have been unchanged for 30 s and no client is held"
+            ),
+            "update" => format!("it follows the task to {node} once the update is over"),
+            "fault" => format!("it follows the task to {node} ten minutes after that node lost it"),
+            "failed" => stays("that node's address_command or link failed; see its log"),
+            "no_candidate" => stays("that node is not a candidate"),
+            "not_ready" => stays("that node is drained or not ready"),
+            "serves_less" => stays("that node lacks a default route or a host-mode port's task"),
+            "no_fast_path" => stays("that node has no fast path"),
+            "other_service" => stays("another service with local_first has no task there"),
+            "old_agent" => format!("it follows no task until the agent on {node} is upgraded"),
+            other => stays(other),
+        };
+        AddressDelay { node, reason, text }
     }
 
     /// Returns the ports in host mode that have a healthy task, but not at a holder of the address.
@@ -106,7 +158,7 @@ impl Report<'_> {
         lines.take(LISTED).collect()
     }
 
-    fn moved(&self, claim: &Claim) -> AddressMove {
+    fn moved(&self, claim: &Claim, drawn_by: &[String]) -> AddressMove {
         let from = claim.from.as_deref().unwrap_or("its node");
         let text = match claim.reason.as_str() {
             "new" => "no node held it".to_owned(),
@@ -114,7 +166,10 @@ impl Report<'_> {
             "stop" => format!("{from} was stopped"),
             "not_ready" => format!("{from} was not ready"),
             "no_task" => format!("{from} had no task for a host-mode port"),
-            "local_first" => format!("{from} had no task of a service with local_first"),
+            "local_first" => match drawn_by {
+                [service] => format!("{from} had no task of {service}"),
+                _ => format!("{from} had no task of a service with local_first"),
+            },
             "no_route" => format!("{from} had no default route"),
             "excluded" => format!("{from} was no longer allowed to hold it"),
             "link" => format!("{from} lost its link"),

@@ -8,7 +8,11 @@ use crate::{
 
 /// The services that can draw an address.
 #[derive(Debug)]
-pub struct Attraction<'a>(Vec<DrawingService<'a>>);
+pub struct Attraction<'a> {
+    services: Vec<DrawingService<'a>>,
+    /// A node whose agent would rank the successors differently. No address follows a task while there is one.
+    pub outdated: Option<NodeId>,
+}
 
 /// A service with `local_first`.
 #[derive(Debug)]
@@ -20,20 +24,25 @@ pub struct DrawingService<'a> {
 }
 
 impl<'a> Attraction<'a> {
-    /// Lists the services of a snapshot. There are none while an agent would rank the successors differently.
+    /// Lists the services of a snapshot.
     pub fn of(snapshot: &'a Snapshot) -> Self {
-        let is_agreed = snapshot.all_nodes().all(|(_, node)| node.has(Capability::DrawnAddresses));
-        let views = snapshot.services.values().filter(|view| is_agreed && view.service.local_first);
+        let outdated = snapshot.all_nodes().find(|(_, node)| !node.has(Capability::DrawnAddresses));
+        let views = snapshot.services.values().filter(|view| view.service.local_first);
 
         let services = views.map(|view| {
             let tasks = snapshot.tasks_of(&view.service.id).filter(|task| task.is_in_rotation());
             DrawingService { view, nodes: tasks.map(|task: &TaskView| task.node).collect() }
         });
-        Self(services.collect())
+        Self { services: services.collect(), outdated: outdated.map(|(id, _)| *id) }
+    }
+
+    /// Returns the services that draw an address now.
+    pub fn at(&self, ip: IpAddr, address: &AddressView) -> Vec<&DrawingService<'a>> {
+        if self.outdated.is_some() { Vec::new() } else { self.wanting(ip, address) }
     }
 
     /// Returns the services that declare or name an address, and have an ingress port there.
-    pub fn at(&self, ip: IpAddr, address: &AddressView) -> Vec<&DrawingService<'a>> {
+    pub fn wanting(&self, ip: IpAddr, address: &AddressView) -> Vec<&DrawingService<'a>> {
         let is_exclusive = address.options.as_ref().is_some_and(|options| options.exclusive);
         let draws = |service: &&DrawingService<'a>| {
             let declares = address.services.contains(&service.view.service.name);
@@ -43,6 +52,6 @@ impl<'a> Attraction<'a> {
             };
             service.view.ports.iter().any(is_there)
         };
-        self.0.iter().filter(draws).collect()
+        self.services.iter().filter(draws).collect()
     }
 }

@@ -138,6 +138,7 @@ fn the_largest_records_survive_their_encoding() {
         AddressPart { problem: Some("x".repeat(250)), ..part(Fitness::Ready, Some(u64::MAX)) };
     part.claim.as_mut().unwrap().from = Some(longest);
     part.offered_to = Some(NodeId::of_name("n2"));
+    part.delay = Some(MoveDelay { node: NodeId::of_name("n2"), reason: "other_service".into() });
     let declaration =
         Some(AddressDeclaration { version: u64::MAX, options: Some(options.clone()) });
     let service = Service::new("web".parse().unwrap());

@@ -59,6 +59,7 @@ const ADDRESSES = { title: "Floating addresses", empty: "No floating addresses. 
   ["Mode", r => r.mode + (r.exclusive ? ", exclusive" : "")],
   ["Holder", r => r.holders.length ? el("span", { className: "name" }, r.holders.join(", ")) : badge("not served")],
   ["Last move", r => r.moved ? el("span", {}, r.moved.text, " ", soft(duration(r.moved.age_s) + " ago")) : ""],
+  ["Next move", r => soft(r.delay?.text ?? "")],
   ["Candidates", r => soft(r.candidates.join(", "))],
   ["Problems", r => lines(r.problems, bad)],
 ] };

@@ -20,6 +20,7 @@ struct World {
     nodes: [(Node, Candidate); 3],
     claim: Claim,
     now: Instant,
+    delay: Option<MoveDelay>,
 }
 
 fn id(node: u8) -> NodeId {
@@ -61,6 +62,7 @@ impl World {
                 is_pending: false,
             },
             now: Instant::now(),
+            delay: None,
         }
     }
 
@@ -92,7 +94,7 @@ impl World {
         let successors = &snapshot.successors(|_| true)[&IP];
         (0..seconds).find_map(|second| {
             self.now += Duration::from_secs(1);
-            let offer = self.following.offer(&Outlook {
+            let outlook = Outlook {
                 snapshot: &snapshot,
                 view,
                 claim: &self.claim,
@@ -105,9 +107,15 @@ impl World {
                 default_hold_ms: 0,
                 now: self.now,
                 now_ms: second * 1000,
-            });
+            };
+            let offer = self.following.offer(&outlook);
+            self.delay = self.following.delay(&outlook);
             Some((second, offer?))
         })
+    }
+
+    fn reason(&self) -> Option<&str> {
+        self.delay.as_ref().map(|delay| delay.reason.as_str())
     }
 }
 
@@ -215,6 +223,7 @@ fn a_node_that_failed_to_take_the_address_gets_no_second_offer_for_the_same_task
     for is_doubtful in [true, false] {
         world.nodes[1].1.is_doubtful = is_doubtful;
         assert_eq!(world.run(1000, &tasks), None);
+        assert_eq!(world.reason(), Some("failed"));
     }
     assert_eq!(world.run(100, &[("a2", 2, Healthy)]), Some((30, id(2))));
 }
@@ -225,4 +234,34 @@ fn the_tasks_node_is_the_first_successor() {
         let snapshot = World::new().snapshot(&[("a1", node, Healthy)]);
         assert_eq!(snapshot.successors(|_| true)[&IP][0], id(node));
     }
+}
+
+#[test]
+fn the_holder_says_why_the_address_has_not_followed() {
+    type Change = fn(&mut World);
+    let cases: [(Change, &str); 7] = [
+        (|_| {}, "settling"),
+        (|world| world.services[0].is_updating = true, "update"),
+        (
+            |world| (world.claim.reason, world.claim.from) = ("link".into(), Some("n2".into())),
+            "fault",
+        ),
+        (|world| world.nodes[1].1.is_doubtful = true, "failed"),
+        (|world| world.nodes[1].1.fitness = Fitness::Draining, "not_ready"),
+        (|world| world.nodes[1].1.lacks_route = true, "serves_less"),
+        (|world| world.nodes[1].0.fast_path = false, "no_fast_path"),
+    ];
+    for (change, reason) in cases {
+        let mut world = World::new();
+        change(&mut world);
+        world.run(5, &[("a1", 2, Healthy)]);
+        assert_eq!(world.delay, Some(MoveDelay { node: id(2), reason: reason.into() }));
+
+        world.run(5, &[("a1", 1, Healthy)]);
+        assert_eq!(world.reason(), None);
+    }
+
+    let mut world = World::new();
+    world.run(5, &[("a1", 2, Healthy), ("b1", 1, Healthy)]);
+    assert_eq!(world.reason(), Some("other_service"));
 }

@@ -37,10 +37,18 @@ fn follows(cluster: &Cluster, servers: &Servers, (from, to): (usize, usize)) -> 
     let requests = LoadOptions::per_second(20).patient(Duration::from_secs(5));
     let load = Load::start(&cluster.client, &format!("{V4}:8080"), requests)?;
 
+    cluster.wait_address(WORKER, V4, |row| row["delay"]["node"] == format!("n{}", to + 1))?;
+    let explained = cluster.json(WORKER, &["explain", "edge_proxy"])?;
+    let address = &explained["services"][0]["addresses"][0];
+    ensure!(address["delay"]["reason"] == "settling", "{explained:#}");
+    ensure!(address["drawn_by"][0] == "edge_proxy", "{address:#}");
+
     let (holder, took) = cluster.wait_moved(V4, from, start)?;
     ensure!(holder == to && took > Duration::from_secs(20), "n{} after {took:?}", holder + 1);
     cluster.wait_address(WORKER, V4, |row| {
-        row["moved"]["reason"] == "local_first" && row["holders"][0] == format!("n{}", to + 1)
+        row["moved"]["reason"] == "local_first"
+            && row["holders"][0] == format!("n{}", to + 1)
+            && row["delay"].is_null()
     })?;
 
     load.wait_answers(20, PATIENCE)?;
