@@ -365,6 +365,7 @@ impl Election {
     }
 
     /// Announces anew when a rival gives up and when a candidate comes back, because it may have held the address unseen.
+    /// On a link it also does so when a candidate goes, because clients that missed a move may still have been sending there.
     fn is_announcement_due(&mut self, at: &Situation<'_>) -> bool {
         let (me, own) = (at.snapshot.me, self.part(at));
         let parts =
@@ -380,7 +381,7 @@ impl Election {
         // The command of a node that has backed off may have moved the address all the same.
         let has_recovered = std::mem::replace(&mut self.was_beaten, is_beaten) && !is_beaten;
         let has_news = !candidates.is_subset(&self.rivals.0)
-            || (is_arp && claims.len() < self.rivals.1)
+            || (is_arp && (claims.len() < self.rivals.1 || candidates != self.rivals.0))
             || has_recovered;
         self.rivals = (candidates, claims.len());
         if has_news || self.announced.is_none() {

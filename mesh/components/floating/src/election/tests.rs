@@ -236,3 +236,15 @@ fn a_holder_serves_until_the_command_of_the_tasks_node_has_succeeded() {
     assert!(holds_beside(true));
     assert!(!holds_beside(false));
 }
+
+#[test]
+fn the_holder_announces_again_when_a_candidate_dies() {
+    let mut world = World::new(AddressMode::Arp, Some(1));
+    world.election = Election::resume(world.own().claim.clone().unwrap());
+    let announcements = |world: &mut World| (0..100).filter(|_| world.step().announces).count();
+    assert_eq!(announcements(&mut world), 4);
+    assert_eq!(announcements(&mut world), 0);
+
+    world.dead = vec![2];
+    assert_eq!(announcements(&mut world), 4);
+}
