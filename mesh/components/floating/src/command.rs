@@ -12,7 +12,9 @@ use std::{
 
 use futures_util::FutureExt;
 use portolan_config::{Config, swarm_service::NODE_ROOT};
-use rustix::process::{Pid, Signal, chdir, chroot, kill_process_group};
+use rustix::process::{
+    Pid, Signal, chdir, chroot, kill_process_group, set_parent_process_death_signal,
+};
 use tokio::{io::AsyncReadExt, process::Command, task::JoinSet, time::timeout};
 
 use crate::election::CommandState;
@@ -123,14 +125,22 @@ async fn run(program: &Path, ip: IpAddr, node: &str) -> io::Result<()> {
     let mut command = Command::new(program);
     command.arg(ip.to_string()).arg(node).process_group(0);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    if Path::new(NODE_ROOT).is_dir() {
-        let root = CString::new(NODE_ROOT)?;
-        // SAFETY: the closure makes two system calls, and allocates nothing.
-        #[expect(unsafe_code, reason = "the standard library has no stable chroot for a child")]
-        unsafe {
-            command.pre_exec(move || Ok(chroot(&*root).and_then(|()| chdir(c"/"))?));
+    let root = Path::new(NODE_ROOT).is_dir().then(|| CString::new(NODE_ROOT)).transpose()?;
+    let prepare = move || {
+        // If it outlived a killed agent, it could take the address from the next holder.
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        if let Some(root) = &root {
+            chroot(&**root)?;
+            chdir(c"/")?;
         }
+        Ok(())
+    };
+    // SAFETY: the closure only makes system calls, and allocates nothing.
+    #[expect(unsafe_code, reason = "the standard library has no stable way to prepare a child")]
+    unsafe {
+        command.pre_exec(prepare);
     }
+
     let cannot = |error| io::Error::other(format!("cannot run {}: {error}", program.display()));
     let mut child = command.spawn().map_err(cannot)?;
     let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));

@@ -131,3 +131,25 @@ fn the_example_for_hetzner_moves_an_address_and_its_failure_shows() -> Result<()
     );
     Ok(())
 }
+
+#[test]
+fn a_command_ends_with_its_agent() -> Result<()> {
+    let mut cluster = Cluster::prepare("orphan", Options::nodes(1))?;
+    let command = cluster.file(0, "command");
+    fs::write(&command, "#!/bin/sh\necho $$ >\"$0.pid\"\nexec sleep 300\n")?;
+    fs::set_permissions(&command, fs::Permissions::from_mode(0o755))?;
+    cluster.start_agent_with(0, &["--address-command", &command.display().to_string()])?;
+    cluster.wait_ready()?;
+    let labels = "{address: 203.0.113.9, address_mode: command}";
+    cluster.apply(0, &format!("services: {{web: {{ports: ['80:80'], x-portolan: {labels}}}}}"))?;
+
+    let pid: u32 = wait_until(PATIENCE, "the command runs", || {
+        Ok(fs::read_to_string(command.with_extension("pid"))?.trim().parse().ok())
+    })?;
+    // A process that has ended has no command line, even if nobody has reaped it.
+    let runs = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
+    ensure!(runs());
+
+    cluster.kill_agent(0)?;
+    wait_until(PATIENCE, "the command has ended", || Ok((!runs()).then_some(())))
+}
