@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use imbl::ordmap::DiffItem;
 use portolan_api::{Event, TaskExit};
-use portolan_model::{NodeId, NodeState, ServiceId, Snapshot, TaskId, TaskState, TaskView};
+use portolan_model::{
+    AddressView, Claim, NodeId, NodeState, ServiceId, Snapshot, TaskId, TaskState, TaskView,
+};
 
 use crate::{
     declarations::{change, keeps_tasks},
@@ -96,12 +98,14 @@ pub(crate) fn between(
 /// again that have never changed.
 fn address_move(before: &Snapshot, after: &Snapshot, ip: IpAddr, now: u64) -> Option<Event> {
     let view = after.addresses.get(&ip)?;
-    let (node, claim) = *after.holders(view).first()?;
+    let (node, claim) = settled_holder(after, view)?;
 
     let earlier = before.addresses.get(&ip);
-    let old = earlier.and_then(|view| Some(before.holders(view).first()?.0));
+    let old = earlier.and_then(|view| Some(settled_holder(before, view)?.0));
     let was_known = earlier.is_some_and(|view| {
-        view.claims().iter().any(|(owner, _, known)| *owner == node && known.term == claim.term)
+        view.claims().iter().any(|(owner, _, known)| {
+            *owner == node && known.term == claim.term && !known.is_pending
+        })
     });
     let has_won_contest =
         before.nodes.contains_key(&node) && old.is_some_and(|old| after.nodes.contains_key(&old));
@@ -116,6 +120,11 @@ fn address_move(before: &Snapshot, after: &Snapshot, ip: IpAddr, now: u64) -> Op
     let names = names.chain(view.services.iter().cloned()).collect();
     let time_ms = if was_known { now } else { claim.since_ms };
     Some(Kind::AddressMoved.event(format!("address {ip}"), names, text, time_ms))
+}
+
+/// Returns the node that gets an address's clients. One whose `address_command` has not succeeded gets none yet.
+fn settled_holder<'a>(snapshot: &Snapshot, view: &'a AddressView) -> Option<(NodeId, &'a Claim)> {
+    snapshot.holders(view).into_iter().find(|(_, claim)| !claim.is_pending)
 }
 
 fn task(
@@ -261,7 +270,7 @@ pub(crate) mod testing {
 mod tests {
     use std::sync::Arc;
 
-    use portolan_model::{AddressPart, AddressView, Claim, Service};
+    use portolan_model::{AddressPart, Service};
 
     use super::{testing::Crashed, *};
 
@@ -302,6 +311,32 @@ mod tests {
         cut_off.nodes.clear();
         assert_eq!(address_move(&cut_off, &held(1), ip, 9), None);
         assert_eq!(address_move(&cut_off, &held(2), ip, 9).unwrap().time_ms, 5);
+    }
+
+    #[test]
+    fn an_address_moves_only_when_the_command_has_succeeded() {
+        let ip: IpAddr = "192.0.2.100".parse().unwrap();
+        let held = |claims: &[(&str, u64, bool)]| {
+            let mut snapshot = Snapshot::clone(&portolan_fixtures::context().snapshot);
+            let mut view = AddressView::default();
+            for &(name, term, is_pending) in claims {
+                let claim =
+                    Claim { term, since_ms: 5, reason: "new".into(), from: None, is_pending };
+                let part = AddressPart { claim: Some(claim), ..AddressPart::default() };
+                let node = Arc::clone(&snapshot.nodes[&snapshot.me]);
+                snapshot.nodes.insert(NodeId::of_name(name), node);
+                view.parts.insert(NodeId::of_name(name), part);
+            }
+            snapshot.addresses.insert(ip, view);
+            snapshot
+        };
+        let before = held(&[("a", 1, false)]);
+        let trying = held(&[("a", 1, false), ("b", 2, true)]);
+        let moved = held(&[("a", 1, false), ("b", 2, false)]);
+
+        assert_eq!(address_move(&before, &trying, ip, 9), None);
+        assert_eq!(address_move(&trying, &before, ip, 9), None);
+        assert!(address_move(&trying, &moved, ip, 9).is_some());
     }
 
     #[test]
