@@ -2,7 +2,7 @@
 /* Fragments. Only the first fragment of a packet has the ports. They are kept for the later ones. If another fragment
  * arrives before it, the kernel gets all of them, and puts them together for the gate or the relay. */
 #pragma once
-#include "layout.h"
+#include "verdict.h"
 
 /* The fields that all fragments of a packet have in common (RFC 791, section 3.2; RFC 8200, section 4.5). */
 struct fragmented {

@@ -583,29 +583,3 @@ static __always_inline int is_published(__u8 proto, __be16 port)
 {
 	return has_port(&published, proto, port);
 }
-
-static __always_inline void count(enum counter which)
-{
-	__u32 key = which;
-	__u64 *counter = bpf_map_lookup_elem(&counters, &key);
-	if (counter)
-		*counter += 1;
-}
-
-/* A verdict with its reason. The lowest byte is the TCX action, the next one the reason plus 1. A plain TCX action has
- * no reason. */
-#define BECAUSE(action, reason) (((action) & 0xff) | ((reason) + 1) << 8)
-
-/* Drops a packet for a reason. */
-static __always_inline int drop(enum counter reason)
-{
-	count(reason);
-	return BECAUSE(TCX_DROP, reason);
-}
-
-/* Leaves a packet to the kernel for a reason. */
-static __always_inline int leave(enum counter reason)
-{
-	count(reason);
-	return BECAUSE(TCX_NEXT, reason);
-}

@@ -3,7 +3,7 @@
  * out, they leave new flows to the kernel wherever something else would serve them. `ctx` is the context of a program on
  * packets or on sockets. */
 #pragma once
-#include "layout.h"
+#include "verdict.h"
 
 /* Returns the node's settings if the lease has run out, and 0 otherwise. */
 static __always_inline const struct host *abandoned(__u64 now)

@@ -1,7 +1,7 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /* The maps that only the programs on the node's own sockets use. */
 #pragma once
-#include "layout.h"
+#include "verdict.h"
 #include "sock_addr.h"
 
 /* A socket and an address. */

@@ -29,6 +29,7 @@ __noinline int unpack(struct __sk_buff *skb)
 	/* If the network card has joined several packets, only the kernel can unpack them. */
 	if (skb->protocol != htons(ETH_P_IP) || skb->gso_size || !reach(skb, L4 + 8))
 		return 0;
+
 	const void *data = (void *)(long)skb->data;
 	if (data + L4 + 8 > (void *)(long)skb->data_end)
 		return 0;
@@ -39,6 +40,7 @@ __noinline int unpack(struct __sk_buff *skb)
 	/* The kernel checks checksums, and passes on that a router on the way was congested. */
 	if (ip->ihl != 5 || ip->frag_off & (MORE_FRAGMENTS | FRAGMENT_OFFSET) || udp->check || (ip->tos & ECN) == ECN)
 		return 0;
+
 	if (!reach(skb, INSIDE_TUNNEL + ETH_HLEN + UP_TO_OFFSET))
 		return 0;
 	data = (void *)(long)skb->data;
@@ -55,6 +57,7 @@ __noinline int unpack(struct __sk_buff *skb)
 	/* The kernel may still take an unpacked packet for a tunnel's, and `send_too_big` could not shorten it then. */
 	if (label->kind == TO_CLIENT && node->narrowest && skb->len > node->narrowest + INSIDE_TUNNEL + ETH_HLEN)
 		return 0;
+
 	__u32 from = ntohl(ip->saddr), vni = ntohl(vxlan[1]) >> 8;
 	__u32 *id = bpf_map_lookup_elem(&vnis, &vni);
 	struct network *network = id ? bpf_map_lookup_elem(&networks, id) : 0;
@@ -64,6 +67,7 @@ __noinline int unpack(struct __sk_buff *skb)
 	 * program on the card would unpack it, and drop it if it does not know the flow. */
 	if (node->handover != HANDOVER_DONE)
 		return FOR_THE_LINK;
+
 	scratch->origin = (struct origin){from, *id, 0};
 	struct label copy = *label;
 	return !bpf_skb_adjust_room(skb, -INSIDE_TUNNEL, BPF_ADJ_ROOM_MAC, 0) &&
@@ -80,6 +84,7 @@ __noinline int unpack_decrypted(struct __sk_buff *skb)
 		return 0;
 	if (!reach(skb, INSIDE_TUNNEL + UP_TO_OFFSET))
 		return 0;
+
 	const void *data = (void *)(long)skb->data;
 	if (data + INSIDE_TUNNEL + UP_TO_OFFSET > (void *)(long)skb->data_end)
 		return 0;
@@ -95,12 +100,14 @@ __noinline int unpack_decrypted(struct __sk_buff *skb)
 		return 0;
 	if (is_fragment(data + INSIDE_TUNNEL))
 		return 0;
+
 	__u32 source = ntohl(ip->saddr), vni = ntohl(vxlan[1]) >> 8;
 	__u32 *id = bpf_map_lookup_elem(&vnis, &vni), *from = bpf_map_lookup_elem(&labels, &source);
 	if (!id || !from)
 		return 0;
 	if (node->handover != HANDOVER_DONE)
 		return FOR_THE_LINK;
+
 	scratch->origin = (struct origin){*from, *id, 0};
 	struct label copy = *label;
 	return !bpf_skb_adjust_room(skb, -INSIDE_TUNNEL, BPF_ADJ_ROOM_MAC, 0) &&
