@@ -1,8 +1,10 @@
 # Builds Portolan's image with nothing but Docker: docker build -t portolan:VERSION .
 # `make image` does this on a machine that cannot build it natively.
 
-# Keep this version equal to that in rust-toolchain.toml.
+# Keep these two versions equal to that in rust-toolchain.toml.
 FROM rust:1.95.0-bookworm AS build
+# Otherwise rustup would download the components that rust-toolchain.toml lists for the lints.
+ENV RUSTUP_TOOLCHAIN=1.95.0
 WORKDIR /src
 # This layer outlasts changes of the source.
 COPY .ci/deps .ci/deps
