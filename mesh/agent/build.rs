@@ -19,7 +19,7 @@ fn main() {
         println!("cargo::rustc-link-arg-bins=-no-pie");
     }
 
-    // These options save 3 MB, which keeps the program within the packages' limit.
+    // These options save 3 MB.
     let target = "x86_64-unknown-linux-gnu";
     if is_static && is("TARGET", target) && is("HOST", target) {
         // Only the linker that comes with rustup's compiler merges identical functions.

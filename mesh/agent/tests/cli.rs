@@ -6,6 +6,7 @@ mod cli {
     mod asking;
     mod manual;
     mod run;
+    mod size;
     mod trace;
     mod whoami;
 }

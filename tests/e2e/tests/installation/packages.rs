@@ -81,14 +81,14 @@ fn every_format_has_its_sum_and_the_licences_of_its_contents() -> Result<()> {
 }
 
 #[test]
-fn a_program_of_more_than_37_mb_is_not_packed() -> Result<()> {
+fn a_program_of_more_than_45_mb_is_not_packed() -> Result<()> {
     let lab = Lab::unique("large")?;
     let script = format!(
-        "truncate -s 37000000 ballast; objcopy --add-section ballast=ballast /bin/true program; \
+        "truncate -s 45000000 ballast; objcopy --add-section ballast=ballast /bin/true program; \
          {} program {IMAGE} packages tar",
         deploy("packages").display()
     );
     let refused = sh(lab.switch().dir(), &script)?;
-    ensure!(!refused.status.success() && refused.stderr.contains("more than 37 MB"), "{refused:?}");
+    ensure!(!refused.status.success() && refused.stderr.contains("more than 45 MB"), "{refused:?}");
     Ok(())
 }
