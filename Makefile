@@ -100,6 +100,14 @@ test: ## Run the quick tests: unit tests, packet tests, ports and names end to e
 check: lint ## Run the lints and the unit tests, which need no root
 	@CARGO='$(CARGO)' tests/quick unit
 
+.PHONY: test-changed
+test-changed: ## Print and run the tiers that your changes need, by tests/changes; BASE=COMMIT sets what they are compared with
+	@stages=$$(tests/changed) || exit; \
+	    [ -n "$$stages" ] || { echo 'Nothing has changed. To test earlier commits, add BASE=COMMIT.'; exit; }; \
+	    echo 'The changes need:'; echo "$$stages" | sed 's/^/    make /'; \
+	    ! echo "$$stages" | grep -v test-fuzz | grep -q '^test-' || $(MAKE) --no-print-directory root GOAL=$@ || exit; \
+	    IFS=$$(printf '\n.'); IFS=$${IFS%.}; MAKE='$(MAKE)' .ci/stages $$stages
+
 .PHONY: test-all
 test-all: root ## Run the lints and all tiers, which takes hours
 	@.ci/deps build demo lint fuzz test engines parity kernels machines packages
@@ -283,7 +291,7 @@ lint: ## Check format, clippy, docs and scripts
 	shellcheck -x deploy/image deploy/image-files deploy/install.sh deploy/licences deploy/make-image deploy/packages \
 	    deploy/package/* tests/machines/disk tests/machines/init tests/machines/run tests/arm64/*
 	shellcheck .ci/format-c .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
-	    tests/docker-path tests/fetch-debian tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
+	    tests/changed tests/docker-path tests/fetch-debian tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
 	shellcheck -x -P SCRIPTDIR tests/parity/run tests/parity/servers/*/start tests/parity/servers/*/ask
 	.ci/format-c
 	$(CARGO) fmt --all --check
@@ -344,6 +352,6 @@ clean: ## Remove all build results
 root:
 	@if [ "$$(id -u)" != 0 ]; then \
 	    echo 'This creates network namespaces and needs root:' >&2; \
-	    echo '    sudo env "PATH=$$PATH" make $(MAKECMDGOALS)' >&2; \
+	    echo '    sudo env "PATH=$$PATH" make $(or $(GOAL),$(MAKECMDGOALS))' >&2; \
 	    exit 1; \
 	fi

@@ -3,6 +3,7 @@
 
 #![expect(clippy::indexing_slicing, reason = "a test of missing JSON has failed")]
 
+mod changes;
 mod imports;
 mod tiers;
 
@@ -415,6 +416,11 @@ fn files_fit_in_the_head_and_have_names() -> Result<()> {
         ensure!(stem != "mod", "{}: foo.rs beside foo/", file.display());
     }
     Ok(())
+}
+
+#[test]
+fn the_readme_quotes_the_tested_trial() -> Result<()> {
+    portolan_e2e::trial::check_readme()
 }
 
 #[test]
