@@ -186,7 +186,7 @@ impl Report<'_> {
                     "listens on all published ports, and handles any traffic that the fast path does not"
                         .to_owned()
                 } else {
-                    "serves everything".to_owned()
+                    "handles all traffic".to_owned()
                 }
             }),
             frontends: planes.relay.served,
