@@ -20,7 +20,7 @@ pub const DOCKER_RUN: &str = "docker run --rm -v /var/run/docker.sock:/var/run/d
 /// The address of the registry on every node. Docker accepts plain HTTP only from the node itself.
 pub const REGISTRY: &str = "127.0.0.1:5000";
 /// The maximum time of a command. An upgrade takes 10 s for each node, and emulated machines are slow.
-const COMMAND: Duration = Duration::from_mins(10);
+pub(crate) const COMMAND: Duration = Duration::from_mins(10);
 
 /// Returns the path of a file in `deploy`.
 pub fn deploy(file: &str) -> PathBuf {

@@ -33,6 +33,8 @@ pub mod reboot;
 pub mod replay;
 mod shared;
 pub mod stream;
+pub mod transcript;
+pub mod trial;
 pub mod wire;
 
 pub use cluster::{Cluster, HTTP_PORT, Machines, Options, PATIENCE, Task, rows};

@@ -11,3 +11,4 @@ mod install;
 mod ipvs;
 mod package;
 mod swarm;
+mod trial;
