@@ -87,12 +87,19 @@ fn names_lead_to_services() -> Result<()> {
 #[test]
 fn engines_without_a_swarm() -> Result<()> {
     Shared::new(|| start("plain", 2, Machines::Engines, Plane::Ebpf))
+        .check(plain::the_manual_shows_real_output)
         .check(plain::labels_publish_on_every_node)
         .check(plain::containers_of_two_engines_find_each_other_by_name)
         .check(isolation::internal_networks_and_loopback_ports_stay_closed)
         .check(plain::containers_come_and_go_under_load)
         .check(plain::a_container_joins_and_leaves_networks_under_load)
         .end()
+}
+
+/// `make test-kernels KERNELS=trial` also checks what the page shows of Swarm's own mesh.
+#[test]
+fn the_trial_prints_what_its_page_shows() -> Result<()> {
+    portolan_e2e::trial::follow(&portolan_e2e::installation::swarm("dt-trial")?, false)
 }
 
 #[test]

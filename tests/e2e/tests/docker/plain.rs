@@ -6,7 +6,9 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE};
+use portolan_e2e::{
+    Cluster, Machines, Options, PATIENCE, manual::example, transcript::check_sample,
+};
 use portolan_testbed::{binary, wait_until};
 use serde_json::Value;
 
@@ -36,7 +38,18 @@ pub(crate) fn labels_publish_on_every_node(cluster: &mut Cluster) -> Result<()> 
     by_all_nodes(cluster, 8080, 1)
 }
 
-/// Types the example of `docs/docker.md`: the labels create a network, on which containers find each other.
+/// Types the first example of `docs/docker.md`.
+pub(crate) fn the_manual_shows_real_output(cluster: &mut Cluster) -> Result<()> {
+    let typed = example("docker.md", "portolan.service=shop")?.replace("IMAGE", "web:blue");
+    let words = typed.lines().next().unwrap_or_default().trim_start_matches("# docker ");
+    cluster.docker(0, words)?;
+    wait_until(PATIENCE, "the status shows the port", || {
+        check_sample("docker.md", "portolan status", &cluster.try_cli(0, &["status"])?.stdout)
+            .map(Some)
+    })
+}
+
+/// The labels create a network, on which containers find each other.
 pub(crate) fn containers_of_two_engines_find_each_other_by_name(
     cluster: &mut Cluster,
 ) -> Result<()> {

@@ -67,7 +67,8 @@ fn a_second_run_with_the_tar_file_reloads_the_agent() -> Result<()> {
     let cluster = Cluster::prepare("tar", Options::nodes(1))?;
     let packages = pack(cluster.node(0).dir(), &["tar"])?;
     let machine = boot(&cluster, 0, &packages, "rm -f usr/bin/apt-get usr/bin/dnf usr/bin/zypper")?;
-    machine.sh("sh /packages/install.sh --no-encryption")?;
+    let printed = machine.sh("sh /packages/install.sh --no-encryption")?;
+    portolan_e2e::transcript::check_sample("install.md", "sh install.sh", &printed)?;
     let first = pid(&machine)?;
     machine.sh("sh /packages/install.sh")?;
     ensure!(is_current(&machine)?, "the agent runs the earlier program");

@@ -3,7 +3,9 @@
 use std::{fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, installation::deploy, manual::example};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, installation::deploy, manual::example, transcript::check_sample,
+};
 use portolan_testbed::{require, wait_until};
 
 fn text(path: &Path) -> String {
@@ -93,4 +95,23 @@ fn ufw_opens_the_ports_of_the_profile() -> Result<()> {
         ensure!(rules.contains(&format!("-s 10.77.0.0/24 {ports}")), "{rules}");
     }
     Ok(())
+}
+
+#[test]
+fn the_troubleshooting_page_shows_real_output() -> Result<()> {
+    let stack = "services: {web: {ports: ['8080:80']}}";
+    let (mut cluster, _web) = Cluster::with_web("ex-output", Options::nodes(3), stack, [1])?;
+    let check = |cluster: &Cluster, words: &[&str]| {
+        wait_until(PATIENCE, "the command prints the sample", || {
+            let printed = cluster.try_cli(0, words)?.stdout;
+            let command = format!("portolan {}", words.join(" "));
+            check_sample("troubleshooting.md", &command, &printed).map(Some)
+        })
+    };
+    check(&cluster, &["problems"])?;
+
+    // This server listens on port 80.
+    cluster.apply(0, "services: {web: {ports: ['8080:80']}, api: {ports: ['8081:81']}}")?;
+    let _api = cluster.whoami("api", 1, "api")?;
+    check(&cluster, &["verify", "--ports"])
 }
