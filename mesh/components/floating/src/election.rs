@@ -381,11 +381,16 @@ impl Election {
         // The command of a node that has backed off may have moved the address all the same.
         let has_recovered = std::mem::replace(&mut self.was_beaten, is_beaten) && !is_beaten;
         let has_news = !candidates.is_subset(&self.rivals.0)
-            || (is_arp && (claims.len() < self.rivals.1 || candidates != self.rivals.0))
+            || (is_arp && claims.len() < self.rivals.1)
             || has_recovered;
+        let has_lost_candidate = is_arp && !self.rivals.0.is_subset(&candidates);
         self.rivals = (candidates, claims.len());
         if has_news || self.announced.is_none() {
             (self.announced, self.burst) = (None, if is_arp { BURST } else { 0 });
+        } else if has_lost_candidate {
+            // These begin a second later. The probes for the lost node's own addresses need the frames first.
+            self.announced = Some(at.now);
+            self.burst = BURST;
         }
         let interval = if self.burst > 0 { SLOW_PROBE_INTERVAL } else { GRATUITOUS_ARP_INTERVAL };
         let is_due = self

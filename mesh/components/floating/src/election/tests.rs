@@ -246,5 +246,6 @@ fn the_holder_announces_again_when_a_candidate_dies() {
     assert_eq!(announcements(&mut world), 0);
 
     world.dead = vec![2];
+    assert!(!world.step().announces);
     assert_eq!(announcements(&mut world), 4);
 }
