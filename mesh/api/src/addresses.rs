@@ -46,7 +46,7 @@ pub struct AddressRow {
 /// Why an address has not followed a task. Its clients are served all the same, through the holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressDelay {
-    /// The node that the reason is about: that of the task, or the one with an old agent.
+    /// The node that the reason is about: usually that of the task.
     pub node: String,
     /// `settling`, `update`, `fault`, `failed`, `no_candidate`, `not_ready`, `serves_less`, `no_fast_path`, `other_service` or
     /// `old_agent`.

@@ -127,7 +127,8 @@ async fn run(program: &Path, ip: IpAddr, node: &str) -> io::Result<()> {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let root = Path::new(NODE_ROOT).is_dir().then(|| CString::new(NODE_ROOT)).transpose()?;
     let prepare = move || {
-        // If it outlived a killed agent, it could take the address from the next holder.
+        // If it outlived a killed agent, it could take the address from the next holder. Its own children are left to
+        // systemd or the container's runtime, which kill the agent's whole cgroup.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         if let Some(root) = &root {
             chroot(&**root)?;

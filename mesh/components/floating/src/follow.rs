@@ -83,7 +83,7 @@ impl Following {
             Some(plan) if at.has_just_failed(plan.node) => (plan.node, "fault"),
             Some(plan) => (plan.node, "settling"),
             None => match nodes.iter().copied().find(|node| at.is_closer(*node)) {
-                Some(node) => (node, at.flaw(node).unwrap_or("not_ready")),
+                Some(node) => (node, at.obstacle(node).unwrap_or("not_ready")),
                 None => (*nodes.first()?, "other_service"),
             },
         };
@@ -98,7 +98,8 @@ impl Following {
 impl Outlook<'_> {
     fn plan(&self) -> Option<Plan> {
         let mut successors = self.successors.iter().copied();
-        let node = successors.find(|node| self.is_closer(*node) && self.flaw(*node).is_none())?;
+        let node =
+            successors.find(|node| self.is_closer(*node) && self.obstacle(*node).is_none())?;
         let tasks = self.tasks().map(|view| (view.task.id.clone(), view.node, view.state));
         Some(Plan { node, tasks: tasks.collect() })
     }
@@ -127,8 +128,8 @@ impl Outlook<'_> {
         all.filter(|(_, service)| service.nodes.contains(&node)).map(|(index, _)| index).collect()
     }
 
-    /// Returns the stronger preference that speaks against a node, as the reason of a [`MoveDelay`].
-    fn flaw(&self, node: NodeId) -> Option<&'static str> {
+    /// Returns why a node would be a worse holder, as the reason of a [`MoveDelay`].
+    fn obstacle(&self, node: NodeId) -> Option<&'static str> {
         let me = self.snapshot.me;
         let is_fast = |node| self.snapshot.node(&node).is_some_and(|node| node.fast_path);
         let Some(candidate) = self.view.parts.get(&node).and_then(|part| part.candidate) else {

@@ -192,7 +192,13 @@ impl Holding {
         };
         let node = self.following.offer(&outlook);
         // This node's command might finish after the other's, and take the address back in the cloud.
-        (node.filter(|_| !self.runs.is_busy()), self.following.delay(&outlook))
+        let node = node.filter(|_| !self.runs.is_busy());
+
+        let mut delay = self.following.delay(&outlook);
+        if let Some(delay) = delay.as_mut().filter(|_| self.runs.problem().is_some()) {
+            *delay = MoveDelay { node: round.snapshot.me, reason: "failed".to_owned() };
+        }
+        (node, delay)
     }
 
     /// Returns the node's fitness for the address. It is impaired if a ready node would serve more of the clients.

@@ -88,7 +88,9 @@ impl Report<'_> {
         drawing.retain(|_| options.mode != AddressMode::Routed);
         let drawn_by: Vec<String> =
             drawing.iter().map(|service| service.view.service.name.clone()).collect();
-        let delay = claims.first().and_then(|(holder, _)| match attraction.outdated {
+        // A claim whose command has not succeeded has moved no client yet.
+        let settled = claims.iter().find(|(_, claim)| !claim.is_pending).or(claims.first());
+        let delay = settled.and_then(|(holder, _)| match attraction.outdated {
             Some(node) => {
                 let is_distant = drawing.iter().any(|service| !service.nodes.contains(holder));
                 is_distant.then(|| MoveDelay { node, reason: "old_agent".to_owned() })
@@ -103,7 +105,7 @@ impl Report<'_> {
             services: view.services.clone(),
             holders,
             candidates,
-            moved: claims.first().map(|(_, claim)| self.moved(claim, &drawn_by)),
+            moved: settled.map(|(_, claim)| self.moved(claim, &drawn_by)),
             problems,
             drawn_by,
             delay: delay.map(|delay| self.delay(delay)),
@@ -115,17 +117,21 @@ impl Report<'_> {
         let stays = |why: &str| format!("it cannot follow the task to {node}, because {why}");
         let text = match reason.as_str() {
             "settling" => format!(
-                "it follows the task to {node} once the tasks have been unchanged for 30 s and no client is held"
+                "it will move to {node} once the tasks have been unchanged for 30 s and no client is held"
             ),
-            "update" => format!("it follows the task to {node} once the update is over"),
-            "fault" => format!("it follows the task to {node} ten minutes after that node lost it"),
-            "failed" => stays("that node's address_command or link failed; see its log"),
+            "update" => format!("it will move to {node} once the update is over"),
+            "fault" => format!("it will move to {node} ten minutes after that node lost it"),
+            "failed" => format!(
+                "it cannot follow the task, because the link or the address_command of {node} failed; see that node's log"
+            ),
             "no_candidate" => stays("that node is not a candidate"),
             "not_ready" => stays("that node is drained or not ready"),
             "serves_less" => stays("that node lacks a default route or a host-mode port's task"),
             "no_fast_path" => stays("that node has no fast path"),
             "other_service" => stays("another service with local_first has no task there"),
-            "old_agent" => format!("it follows no task until the agent on {node} is upgraded"),
+            "old_agent" => format!(
+                "it follows no task until the agent on {node} is upgraded or that node is removed"
+            ),
             other => stays(other),
         };
         AddressDelay { node, reason, text }
