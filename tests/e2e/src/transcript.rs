@@ -6,8 +6,8 @@ use crate::manual::page;
 
 /// The ranges for documentation (RFC 5737). An address in them must be printed exactly as the manual shows it.
 const EXACT_PREFIXES: [&str; 2] = ["192.0.2.", "198.51.100."];
-/// The length of Docker's shortest ID.
-const ID_LENGTH: usize = 12;
+/// The length of a Swarm's IDs.
+const ID_LENGTH: usize = 25;
 
 /// A command in a `console` block.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub fn check_sample(name: &str, words: &str, printed: &str) -> Result<()> {
 }
 
 impl Typed {
-    /// Checks that the page shows what was printed. Numbers, IDs and spacing may differ, and `...` stands for any lines.
+    /// Checks that the page shows what was printed. Counts other than zero, IDs and spacing may differ, and `...` stands for any lines.
     pub fn check(&self, printed: &str) -> Result<()> {
         ensure!(
             matches(&shapes(&self.shown), &shapes(printed)),
@@ -78,19 +78,26 @@ fn matches(shown: &[String], printed: &[String]) -> bool {
 /// Returns the lines that are not empty, without what differs between two runs.
 fn shapes(text: &str) -> Vec<String> {
     let lines = text.lines().filter(|line| !line.trim().is_empty());
-    lines.map(|line| line.split_whitespace().map(shape).collect::<Vec<_>>().join(" ")).collect()
+    let shaped = lines.map(|line| line.split_whitespace().map(shape).collect::<Vec<_>>().join(" "));
+    // A duration may be zero in one run and not in the next.
+    shaped.map(|line| line.replace(" 0 s", " N s")).collect()
 }
 
+/// Replaces the numbers and IDs in a word by `N`. Zero, a port with its protocol and a version stay as they are.
 fn shape(word: &str) -> String {
     if EXACT_PREFIXES.iter().any(|prefix| word.starts_with(prefix)) {
         return word.split(':').next().unwrap_or(word).to_owned();
     }
+    let is_version = word.split(':').any(|part| part.starts_with("0."));
+    if word == "0" || is_version || word.ends_with("/tcp") || word.ends_with("/udp") {
+        return word.to_owned();
+    }
+
     let parts = word.split_inclusive(|c: char| !c.is_ascii_alphanumeric());
     let masked = parts.map(|part| {
         let name = part.trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
-        let varies = name.len() >= ID_LENGTH && name.contains(|c: char| c.is_ascii_digit())
-            || name.starts_with(|c: char| c.is_ascii_digit());
-        if varies { part.replacen(name, "0", 1) } else { part.to_owned() }
+        let varies = name.len() >= ID_LENGTH || name.starts_with(|c: char| c.is_ascii_digit());
+        if varies { part.replacen(name, "N", 1) } else { part.to_owned() }
     });
     masked.collect()
 }
@@ -106,7 +113,12 @@ mod tests {
             ("client: 198.51.100.7:51034", "client: 198.51.100.7:4", true),
             ("client: 198.51.100.7:51034", "client: 10.0.0.3:51034", false),
             ("client: 10.0.0.3:51034", "client: 198.51.100.7:51034", false),
-            ("web.1.r5xk0d3m1v7q on n1", "web.2.abcdef123456 on n1", true),
+            ("r5xk0d3m1v7q8w2n4b6z9c1ty", "0bcdefghijklmnopqrstuvwxy", true),
+            ("up for 0 s, version 0.8.0", "up for 3 s, version 0.8.0", true),
+            ("portolan:0.7.0", "portolan:0.8.0", false),
+            ("3 of 3 nodes", "0 of 3 nodes", false),
+            ("(held) 9 0", "(held) 12 5", false),
+            ("8080/tcp", "8081/tcp", false),
             ("on n1", "on n2", false),
             ("150 served", "2 lost\n148 served", false),
             ("...\nb\n...", "a\nb", true),

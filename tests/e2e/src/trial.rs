@@ -8,6 +8,7 @@ use portolan_testbed::{Output, output_within, wait_until};
 use crate::{
     Cluster, PATIENCE,
     installation::{self, COMMAND, is_clean, sh, try_sh},
+    manual,
     transcript::{Typed, commands},
 };
 
@@ -54,8 +55,17 @@ pub fn follow(cluster: &Cluster, has_ipvs: bool) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the README shows only commands that this test runs, with the same output.
+/// Checks that the README shows only commands that this test runs, with the same output, and only measured figures.
 pub fn check_readme() -> Result<()> {
+    let readme = manual::page("../README.md")?.replace('\n', " ");
+    let performance = manual::page("performance.md")?;
+    for row in ["| Swarm's mesh | ", "| Portolan's fast path | "] {
+        let mut cells =
+            performance.lines().filter_map(|line| line.strip_prefix(row)?.split(" | ").next());
+        let lost = cells.find(|cell| cell.contains(" of ")).context(row)?;
+        ensure!(readme.contains(&format!("lost {lost}")), "the README should say `lost {lost}`");
+    }
+
     let page = commands("trial.md")?;
     let mut quoted = commands("../README.md")?;
     quoted.retain(|command| !command.machine.is_empty());
