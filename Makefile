@@ -103,7 +103,7 @@ check: lint ## Run the lints and the unit tests, which need no root
 .PHONY: test-changed
 test-changed: ## Print and run the tiers that your changes need, by tests/changes; BASE=COMMIT sets what they are compared with
 	@stages=$$(tests/changed) || exit; \
-	    [ -n "$$stages" ] || { echo 'Nothing has changed. To test earlier commits, add BASE=COMMIT.'; exit; }; \
+	    [ -n "$$stages" ] || { echo 'Nothing has changed.'; exit; }; \
 	    echo 'The changes need:'; echo "$$stages" | sed 's/^/    make /'; \
 	    ! echo "$$stages" | grep -v test-fuzz | grep -q '^test-' || $(MAKE) --no-print-directory root GOAL=$@ || exit; \
 	    IFS=$$(printf '\n.'); IFS=$${IFS%.}; MAKE='$(MAKE)' .ci/stages $$stages

@@ -28,7 +28,7 @@ fn a_file_selects_its_own_stages_once() -> Result<()> {
             &["test", "lint", "test-namespaces ONLY=floating::"],
         ),
         (
-            &["docs/operate.md", "mesh/firewall/src/lib.rs", "mesh/cli/src/lib.rs"],
+            &["docs/operate.md", "mesh/firewall/src/lib.rs", "mesh/firewall/src/nft.rs"],
             &["test", "lint", "test-namespaces"],
         ),
     ];
