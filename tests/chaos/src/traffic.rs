@@ -12,12 +12,12 @@ use std::{
 
 use anyhow::{Result, anyhow};
 use portolan_e2e::{Cluster, HTTP_PORT, rows};
-use portolan_testbed::Namespace;
+use portolan_testbed::{Namespace, Process, Protocol};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::{TcpListener, TcpStream, UdpSocket},
+    net::{TcpStream, UdpSocket},
     task::JoinSet,
     time::{interval, sleep, timeout},
 };
@@ -106,7 +106,7 @@ pub(crate) struct Traffic {
 /// A server that greets each client with its node and the client's address, and then echoes. It ends when dropped.
 pub(crate) struct Server {
     pub is_extra: bool,
-    _running: tokio_util::sync::DropGuard,
+    _process: Process,
 }
 
 /// Runs a future on a thread in a namespace.
@@ -122,30 +122,14 @@ fn inside<F: Future<Output = io::Result<()>>>(
 }
 
 pub(crate) fn serve(netns: &Namespace, node: usize, is_extra: bool) -> Result<Server> {
-    let running = CancellationToken::new();
-    let (ended, greeting) =
-        (running.clone(), move |client: SocketAddr| format!("{node} {is_extra} {}\n", client.ip()));
-    inside(netns, async move || {
-        let (udp, tcp) =
-            (UdpSocket::bind("0.0.0.0:80").await?, TcpListener::bind("0.0.0.0:80").await?);
-        let (mut connections, mut datagram) = (JoinSet::new(), [0; 8]);
-        loop {
-            tokio::select! {
-                () = ended.cancelled() => return Ok(()),
-                Some(_) = connections.join_next() => {}
-                Ok((_, client)) = udp.recv_from(&mut datagram) => {
-                    drop(udp.send_to(&[&datagram, greeting(client).as_bytes()].concat(), client).await);
-                }
-                Ok((mut stream, client)) = tcp.accept() => drop(connections.spawn(async move {
-                    stream.write_all(greeting(client).as_bytes()).await?;
-                    let (mut from, mut to) = stream.split();
-                    tokio::io::copy(&mut from, &mut to).await
-                })),
-            }
-        }
-    })?;
-    netns.wait_listening(portolan_testbed::Protocol::Tcp, 80)?;
-    Ok(Server { is_extra, _running: running.drop_guard() })
+    let mut command = netns.command(Cluster::WEB_SERVER);
+    // The server reads its settings from the environment, so it must not inherit any.
+    command.env_clear().env("GREET", format!("n{}", node + 1));
+    if is_extra {
+        command.env("EXTRA", "1");
+    }
+    let process = netns.spawn(&mut command)?.listening(80)?.bound(Protocol::Udp, 80)?;
+    Ok(Server { is_extra, _process: process })
 }
 
 impl Traffic {

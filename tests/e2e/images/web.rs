@@ -14,7 +14,8 @@
 //! | `PORT` | the port; the default is 80 |
 //! | `DUAL_STACK` | if it is set, the server listens on IPv6 too |
 //! | `START_AFTER_MS` | the delay before it listens |
-//! | `GREET` | the name of its node, such as `n2`. It then greets and echoes as the servers of the chaos test do |
+//! | `GREET` | the name of its node, such as `n2`. It then greets and echoes, for the chaos tests |
+//! | `EXTRA` | if it is set, the greeting marks the task as one that a fault added |
 
 use std::env;
 use std::ffi::c_int;
@@ -90,7 +91,8 @@ fn serve() {
 
 /// Greets each client with the node and the client's address, and then echoes.
 fn greet(tcp: &TcpListener, udp: UdpSocket, node: u8) {
-    let greeting = move |client: SocketAddr| format!("{node} false {}\n", client.ip());
+    let is_extra = env::var_os("EXTRA").is_some();
+    let greeting = move |client: SocketAddr| format!("{node} {is_extra} {}\n", client.ip());
     thread::spawn(move || {
         let mut number = [0; 8];
         while let Ok((_, client)) = udp.recv_from(&mut number) {

@@ -10,10 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_testbed::{Node, Process, output_within, require, wait_until};
 
-use crate::PATIENCE;
-
-/// The program in the image, see `images/web.rs`.
-const WEB: &str = concat!(env!("OUT_DIR"), "/web");
+use crate::{Cluster, PATIENCE};
 
 /// Some test machines allow no higher limits, and have cgroups that crun refuses.
 const CONFIG: &str = r#"
@@ -89,7 +86,7 @@ impl Podman {
         let service = node.spawn(&mut podman)?;
         let podman = Self { dir: dir.to_owned(), service, command: podman };
         podman.wait_for_socket()?;
-        podman.import(Path::new(WEB), "web")?;
+        podman.import(Path::new(Cluster::WEB_SERVER), "web")?;
         Ok(podman)
     }
 

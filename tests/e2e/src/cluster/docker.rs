@@ -11,10 +11,10 @@ use serde_json::Value;
 
 use super::{Cluster, PATIENCE, machine::Machine};
 
-/// The program in the images, see `images/web.rs`.
-const WEB: &str = concat!(env!("OUT_DIR"), "/web");
-
 impl Cluster {
+    /// The path of the static server in the images, see `images/web.rs`.
+    pub const WEB_SERVER: &str = concat!(env!("OUT_DIR"), "/web");
+
     /// Returns the Docker engine on a node, counted from 0.
     ///
     /// # Errors
@@ -38,7 +38,7 @@ impl Cluster {
     /// `redis:7`.
     pub fn load_images(&self) -> Result<()> {
         self.load_programs(
-            &[WEB, "redis-server"],
+            &[Self::WEB_SERVER, "redis-server"],
             &[
                 ("web:blue", r#"{"Cmd":["web"],"Env":["PAGE=blue"],"ExposedPorts":{"80/tcp":{}}}"#),
                 (
