@@ -1,10 +1,11 @@
 //! Clients that start requests at a steady rate, whatever became of the earlier ones.
 
 use std::{
+    iter,
     panic::resume_unwind,
     sync::{
         Mutex, PoisonError,
-        mpsc::{Receiver, RecvTimeoutError, channel},
+        mpsc::{RecvTimeoutError, channel},
     },
     thread,
     time::Duration,
@@ -42,32 +43,58 @@ pub(crate) fn during<R: Request>(
     change: impl FnOnce() -> Result<()>,
 ) -> Result<Vec<Replies<R>>> {
     let log = Log { requests, replies: Mutex::new(requests.iter().map(|_| Vec::new()).collect()) };
-    let (stop, stopped) = channel::<()>();
+    let rounds = iter::repeat(requests.iter().enumerate());
+    let send = |(index, request): (usize, &R)| {
+        let reply = request.send().ok();
+        log.with(|replies| replies.get_mut(index).map(|ended| ended.push(reply)));
+    };
 
-    let (before, sent) = thread::scope(|scope| {
-        let log = &log;
-        let clients = scope.spawn(move || {
-            client.enter(move || {
-                log.send_until(&stopped);
-                Ok(())
-            })
-        });
-        let before = log.wait_steady().and_then(|()| {
-            let before = log.lengths();
-            change()?;
-            log.wait_steady()?;
-            Ok(before)
-        });
-        drop(stop);
-        (before, clients.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    });
-    sent?;
+    let before = send_during(client, rounds, send, || {
+        log.wait_steady()?;
+        let before = log.lengths();
+        change()?;
+        log.wait_steady()?;
+        Ok(before)
+    })?;
 
     let mut replies = log.replies.into_inner().unwrap_or_else(PoisonError::into_inner);
-    for (ended, warm_up) in replies.iter_mut().zip(before?) {
+    for (ended, warm_up) in replies.iter_mut().zip(before) {
         ended.drain(..warm_up);
     }
     Ok(replies)
+}
+
+/// Starts a round of requests ten times a second while `work` runs. Returns once all requests have ended.
+pub(crate) fn send_during<R: Send, T>(
+    client: &Netns,
+    rounds: impl Iterator<Item: IntoIterator<Item = R>> + Send,
+    send: impl Fn(R) + Sync,
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let (stop, stopped) = channel::<()>();
+    let send = &send;
+    // Threads inherit the network namespace of the one that starts them.
+    let send_rounds = move || {
+        thread::scope(|scope| {
+            for round in rounds {
+                for request in round {
+                    scope.spawn(move || send(request));
+                }
+                if stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    break;
+                }
+            }
+        });
+        Ok(())
+    };
+
+    thread::scope(|scope| {
+        let sender = scope.spawn(|| client.enter(send_rounds));
+        let result = work();
+        drop(stop);
+        sender.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+        result
+    })
 }
 
 /// The requests that have ended so far.
@@ -98,19 +125,5 @@ impl<R: Request> Log<'_, R> {
                 Ok(Some(()))
             })
         })
-    }
-
-    /// Threads inherit the network namespace of the one that starts them.
-    fn send_until(&self, stopped: &Receiver<()>) {
-        thread::scope(|scope| {
-            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                for (index, request) in self.requests.iter().enumerate() {
-                    scope.spawn(move || {
-                        let reply = request.send().ok();
-                        self.with(|replies| replies.get_mut(index).map(|ended| ended.push(reply)));
-                    });
-                }
-            }
-        });
     }
 }

@@ -3,20 +3,14 @@
 use std::{
     io::{self, BufRead, BufReader, Write},
     net::{SocketAddr, TcpStream},
-    panic::resume_unwind,
-    sync::{
-        atomic::{AtomicU64, Ordering},
-        mpsc::{RecvTimeoutError, channel},
-    },
-    thread,
+    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
 
-use crate::{netns::Netns, settings::stretched};
+use crate::{load::send_during, netns::Netns, settings::stretched};
 
-const INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than a recreation, because a held client is not lost.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(25);
 /// The timeout of a question that can be repeated.
@@ -63,27 +57,7 @@ impl Clients {
         servers: &[SocketAddr],
         work: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let (stop, stopped) = channel::<()>();
-        // Threads inherit the network namespace of the one that starts them.
-        let send = move || {
-            thread::scope(|scope| {
-                for server in servers.iter().cycle() {
-                    scope.spawn(|| self.call(*server));
-                    if stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout) {
-                        break;
-                    }
-                }
-            });
-            Ok(())
-        };
-
-        thread::scope(|scope| {
-            let sender = scope.spawn(|| self.netns.enter(send));
-            let result = work();
-            drop(stop);
-            sender.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-            result
-        })
+        send_during(&self.netns, servers.chunks(1).cycle(), |server| self.call(*server), work)
     }
 
     fn call(&self, server: SocketAddr) {
