@@ -11,6 +11,28 @@ use tokio::time::timeout;
 
 const NODE: &str = "169.254.77.53";
 
+fn world_with_web() -> World {
+    let mut world = World::default();
+    world
+        .node()
+        .network("prod", "10.255.77.0/24", false)
+        .service(service("web", &[("prod", Some([10, 255, 77, 100]), &[])]));
+    world
+}
+
+/// Adds the node's and the clients' addresses to the current namespace, and starts a server there.
+async fn start(world: &World, clients: &[&str]) -> Running {
+    ip("link set lo up").await;
+    for address in [NODE].iter().chain(clients) {
+        ip(&format!("addr add {address}/32 dev lo")).await;
+    }
+
+    let with_address = DnsConfig { node_address: Some(NODE.parse().unwrap()), ..config() };
+    let running = Running::start_unbound(7, with_address, world);
+    eventually("both addresses are bound", || running.server.stats().listeners == 2).await;
+    running
+}
+
 /// Returns the output of dig for queries from an address.
 async fn dig(from: &str, arguments: &str) -> String {
     let fixed = format!("@{NODE} -b {from} -p 5377 -r +tries=1");
@@ -19,21 +41,9 @@ async fn dig(from: &str, arguments: &str) -> String {
 
 #[test]
 fn who_asks_decides_and_outside_is_not_answered() {
-    let mut world = World::default();
-    world
-        .node()
-        .network("prod", "10.255.77.0/24", false)
-        .service(service("web", &[("prod", Some([10, 255, 77, 100]), &[])]));
-    let namespace = Namespace::new("node");
-    namespace.run(async || {
-        ip("link set lo up").await;
-        for address in [NODE, "172.17.0.2", "172.17.0.9", "203.0.113.9"] {
-            ip(&format!("addr add {address}/32 dev lo")).await;
-        }
-        let node_address = Some(NODE.parse().unwrap());
-        let with_address = DnsConfig { node_address, ..config() };
-        let running = Running::start_unbound(7, with_address, &world);
-        eventually("both addresses are bound", || running.server.stats().listeners == 2).await;
+    let world = world_with_web();
+    Namespace::new("node").run(async || {
+        let running = start(&world, &["172.17.0.2", "172.17.0.9", "203.0.113.9"]).await;
         // The server only knows the node itself yet.
         let from_node = dig(NODE, "+short web +time=8").await;
         assert_eq!(from_node, "10.255.77.100\n");
@@ -58,11 +68,7 @@ fn who_asks_decides_and_outside_is_not_answered() {
 
 #[test]
 fn a_new_container_in_a_tasks_namespace_finds_its_names_at_once() {
-    let mut world = World::default();
-    world
-        .node()
-        .network("prod", "10.255.77.0/24", false)
-        .service(service("web", &[("prod", Some([10, 255, 77, 100]), &[])]));
+    let world = world_with_web();
     let on_networks = |names: &[&str]| {
         let networks = names.iter().map(|name| name.parse().unwrap()).collect();
         let tasks = [("172.17.0.2".parse().unwrap(), networks)].into();
@@ -70,13 +76,7 @@ fn a_new_container_in_a_tasks_namespace_finds_its_names_at_once() {
     };
 
     Namespace::new("shared").run(async || {
-        ip("link set lo up").await;
-        for address in [NODE, "172.17.0.2"] {
-            ip(&format!("addr add {address}/32 dev lo")).await;
-        }
-        let with_address = DnsConfig { node_address: Some(NODE.parse().unwrap()), ..config() };
-        let running = Running::start_unbound(7, with_address, &world);
-        eventually("both addresses are bound", || running.server.stats().listeners == 2).await;
+        let running = start(&world, &["172.17.0.2"]).await;
 
         let mut pending_queries = running.server.pending_queries();
         for name in ["web", "web.prod"] {
@@ -103,13 +103,7 @@ fn a_caller_that_compose_starts_before_its_database_gets_the_name() {
     });
 
     Namespace::new("early").run(async || {
-        ip("link set lo up").await;
-        for address in [NODE, "172.17.0.2"] {
-            ip(&format!("addr add {address}/32 dev lo")).await;
-        }
-        let with_address = DnsConfig { node_address: Some(NODE.parse().unwrap()), ..config() };
-        let running = Running::start_unbound(7, with_address, &world);
-        eventually("both addresses are bound", || running.server.stats().listeners == 2).await;
+        let running = start(&world, &["172.17.0.2"]).await;
         running.server.set_node_clients(NodeClients {
             tasks: [(client, ["prod".parse().unwrap()].into())].into(),
             compose_services: [("shop".to_owned(), "db".to_owned())].into(),
