@@ -36,7 +36,8 @@ pub(crate) fn measure() -> Result<()> {
         let caller = run(&cluster, 0, "caller", "")?;
 
         for (event, check) in [("it listens", ""), ("Docker's check passes", CHECK)] {
-            let (mut waits, mut lost) = (Vec::new(), 0);
+            let mut waits = Vec::new();
+            let mut lost = 0;
             for round in 0..ROUNDS {
                 let (wait, served) = gap(&cluster, &caller, check, PHASE_STEP * round)?;
                 eprintln!("{name}, {event}, run {round}: {served} calls, {wait:.2?}");
@@ -64,7 +65,8 @@ fn gap(
     check: &str,
     delay: Duration,
 ) -> Result<(Duration, usize)> {
-    let began = (Instant::now(), SystemTime::now());
+    let began = Instant::now();
+    let began_wall_clock = SystemTime::now();
     let app = run(cluster, 1, "app", check)?;
     let to = SocketAddr::from((vip(cluster, "app")?, 80));
     let calls =
@@ -77,7 +79,7 @@ fn gap(
     let answers = answer_times(calls);
     ensure!(!answers.is_empty(), "no call was served");
     if !check.is_empty() {
-        ready = began.0 + healthy_at(cluster, began.1)?.duration_since(began.1)?;
+        ready = began + healthy_at(cluster, began_wall_clock)?.duration_since(began_wall_clock)?;
     }
 
     // The next round's container is compared with this one only once its ports have settled.

@@ -71,7 +71,8 @@ fn costs(cluster: &Cluster, to: SocketAddr) -> Result<[f64; 2]> {
     let near = cost(cluster, to)?;
 
     // The link to a distant client carries packets of one MTU, at 100 Mbit/s.
-    let (switch, port) = (cluster.lab.switch(), cluster.client.label());
+    let switch = cluster.lab.switch();
+    let port = cluster.client.label();
     shell(switch, &format!("modprobe -a sch_tbf sch_netem; ethtool -K {port} tso off gso off"))?;
     shell(
         switch,
@@ -92,7 +93,8 @@ fn cost(cluster: &Cluster, to: SocketAddr) -> Result<f64> {
 
         let mut costs = Vec::new();
         for _ in 0..DOWNLOADS {
-            let (idle_before, begin) = (idle_ns()?, Instant::now());
+            let idle_before = idle_ns()?;
+            let begin = Instant::now();
             load.step()?;
             let busy_ns = begin.elapsed().as_secs_f64() * 1e9 - (idle_ns()? - idle_before);
             costs.push(busy_ns / f64::from((BLOCK * BLOCKS) as u32));

@@ -45,19 +45,26 @@ pub(crate) fn measure() -> Result<()> {
     swarm::restart_agents(&mut cluster, &[])?;
     let with_map = costs(&cluster, true)?;
 
-    let (mut rows, mut ratios) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut ratios = Vec::new();
+    let thousands = |instructions: f64| format!("{:.0}", instructions / 1000.0);
     let units = ["a connection", "a request", "a download of 2 MiB"];
     for (unit, ((mesh, own), with_map)) in
         units.iter().zip(mesh.iter().zip(&portolan).zip(&with_map))
     {
         let clients = ["our client", "wrk"].iter().zip(mesh.iter().zip(own).zip(with_map));
         rows.extend(clients.map(|(client, ((mesh, own), with_map))| {
-            let [mesh_k, own_k, saved_k] =
-                [*mesh, *own, mesh - own].map(|it| format!("{:.0}", it / 1000.0));
-            let [ratio, ratio_with_map] = [own, with_map].map(|it| format!("{:.2}", mesh / it));
-            vec![format!("{unit}, {client}"), mesh_k, own_k, saved_k, ratio, ratio_with_map]
+            vec![
+                format!("{unit}, {client}"),
+                thousands(*mesh),
+                thousands(*own),
+                thousands(mesh - own),
+                format!("{:.2}", mesh / own),
+                format!("{:.2}", mesh / with_map),
+            ]
         }));
-        let ([_, mesh], [_, with_map]) = (mesh, with_map);
+        let [_, mesh] = mesh;
+        let [_, with_map] = with_map;
         ratios.push(Ratio { value: mesh / with_map, spread: 0.0 });
     }
 
@@ -84,7 +91,8 @@ fn costs(cluster: &Cluster, has_agents: bool) -> Result<Costs> {
     let files = cluster.node(ENTRY).at(FILES_PORT);
 
     let of_measure = |measure: Measure| {
-        let (mut by_own, mut by_wrk) = (Vec::new(), Vec::new());
+        let mut by_own = Vec::new();
+        let mut by_wrk = Vec::new();
         for _ in 0..RUNS {
             by_own.push(cluster.client.enter(|| own_cost(measure, own.address))?);
             by_wrk.push(wrk_cost(&cluster.client, measure, files)?);
@@ -99,7 +107,8 @@ fn own_cost(measure: Measure, to: SocketAddr) -> Result<f64> {
     load.step()?;
 
     let per_step = if measure == Measure::Download { 1 } else { AT_ONCE as u32 };
-    let (begin, mut operations) = (Instant::now(), 0);
+    let begin = Instant::now();
+    let mut operations = 0;
     while begin.elapsed() < RUN_LENGTH {
         load.step()?;
         operations += per_step;
