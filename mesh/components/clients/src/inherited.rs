@@ -91,7 +91,9 @@ impl Clients {
                 view.owners.get(&NodeId::of_name(&member.name)).map(|owner| &owner.records);
             records.is_some_and(|records| !records.is_empty() && records.get(DIGEST_KEY).is_none())
         };
-        let is_alone = view.synced && down.is_empty() && active.iter().all(has_no_ledger);
+        let is_cut_off = active.is_empty() && self.expects_members();
+        let is_alone =
+            view.synced && !is_cut_off && down.is_empty() && active.iter().all(has_no_ledger);
         match InheritedBans::decide(ledger, is_alone) {
             InheritedBans::Keep => {}
             InheritedBans::Adopt => self.adopt(inherited, ledger),
@@ -102,6 +104,18 @@ impl Clients {
                 }
             }
         }
+    }
+
+    /// Returns true if the node probably belongs to a cluster. One that lost its whole state knows no member until it has
+    /// joined again.
+    fn expects_members(&self) -> bool {
+        let swarm_may_have_others = self.inputs.docker.as_ref().is_some_and(|engine| {
+            engine.borrow().known.as_ref().is_none_or(|known| {
+                // Only managers list the nodes.
+                known.observed.engine.swarm.is_some() && known.observed.nodes.len() != 1
+            })
+        });
+        swarm_may_have_others || !self.inputs.config.join.is_empty()
     }
 
     /// Copies the bans into the ledger. A later pass drops the originals, once the copies are in force.

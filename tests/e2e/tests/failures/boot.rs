@@ -7,6 +7,7 @@ use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane,
     answers::whoami_server,
     links::{self, imitate_docker, on_bridge},
+    rows,
 };
 use portolan_testbed::{Namespace, Node, Output, Process, http_get, wait_until};
 
@@ -183,6 +184,39 @@ fn a_single_node_recovers_its_bans_from_the_kernel_or_reports_their_loss() -> Re
     start_agent(&mut cluster)?;
     ensure!(has_problem(&cluster, "restrictions_lost")?);
     Ok(())
+}
+
+#[test]
+fn a_node_that_lost_its_state_leaves_the_bans_to_the_cluster() -> Result<()> {
+    let mut cluster = Cluster::start("boot-cut", Options::nodes(2))?;
+    let _container = start_container(&cluster, "web")?;
+    cluster.cli(1, &["ban", "192.0.2.1"])?;
+    wait_until(PATIENCE, "the kernel has the ban", || {
+        let table = cluster.node(0).run(["nft", "list table inet portolan_bans"])?.stdout;
+        Ok(table.contains("192.0.2.1").then_some(()))
+    })?;
+    cluster.kill_agent(0)?;
+    fs::remove_dir_all(cluster.file(0, "state"))?;
+    // n1 cannot confirm these.
+    cluster.try_cli(1, &["unban", "192.0.2.1"])?;
+    cluster.try_cli(1, &["ban", "192.0.2.2"])?;
+
+    cluster.lab.cut(cluster.node(0))?;
+    cluster.start_agent(0)?;
+    wait_until(PATIENCE, "n1 has given up waiting for n2", || {
+        Ok(has_problem(&cluster, "join_failed")?.then_some(()))
+    })?;
+    // This waits for a pass that has seen the node alone.
+    cluster.cli(0, &["ban", "192.0.2.3"])?;
+
+    cluster.lab.heal(cluster.node(0))?;
+    wait_until(PATIENCE, "the lifted ban has not come back", || {
+        let bans = cluster.json(1, &["bans"])?;
+        let mut ranges: Vec<_> = rows(&bans).filter_map(|ban| ban["range"].as_str()).collect();
+        ranges.sort_unstable();
+        ensure!(ranges == ["192.0.2.2/32", "192.0.2.3/32"], "{bans:#}");
+        Ok(Some(()))
+    })
 }
 
 #[test]
