@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
+    fs::{self, File},
     io::{self, Seek as _, Write as _},
     process::{Command, ExitStatus, Output, Stdio},
     sync::{Mutex, PoisonError, mpsc},
@@ -98,7 +98,8 @@ pub(crate) fn run_command(
     }
 }
 
-/// Kills the program after `timeout`.
+/// Kills the program after `timeout`. Its waits for a CPU do not count, up to [`LONG_TIMEOUT`]: on a busy node it is slow but not
+/// hung, and another attempt would only repeat its work.
 fn output_within(command: &mut Command, input: &str, timeout: Duration) -> io::Result<Output> {
     // A file in memory takes the whole script at once, and a pipe would block on a program that does not read.
     let mut script = File::from(memfd_create("script", MemfdFlags::CLOEXEC)?);
@@ -107,17 +108,36 @@ fn output_within(command: &mut Command, input: &str, timeout: Duration) -> io::R
     let child = command.stdin(script).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     // The descriptor cannot come to mean another process, as the number can.
     let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
+    let pid = child.id();
+    let started = Instant::now();
     let (done, ended) = mpsc::sync_channel(1);
     thread::Builder::new().spawn(move || drop(done.send(child.wait_with_output())))?;
-    ended.recv_timeout(timeout).unwrap_or_else(|_| {
-        // It may have ended just now.
-        let _ = process.and_then(|process| pidfd_send_signal(process, Signal::KILL));
-        Err(io::ErrorKind::TimedOut.into())
-    })
+
+    let mut left = timeout;
+    while !left.is_zero() {
+        if let Ok(output) = ended.recv_timeout(left) {
+            return output;
+        }
+        let allowed = timeout + time_without_cpu(pid).unwrap_or_default();
+        left = allowed.min(LONG_TIMEOUT).saturating_sub(started.elapsed());
+    }
+    // It may have ended just now.
+    let _ = process.and_then(|process| pidfd_send_signal(process, Signal::KILL));
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+/// Returns how long a process has waited in a run queue, or `None` if it has ended or the kernel lacks `CONFIG_SCHED_INFO`.
+fn time_without_cpu(pid: u32) -> Option<Duration> {
+    let statistics = fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+    statistics.split(' ').nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
+
     use super::*;
 
     #[test]
@@ -127,5 +147,34 @@ mod tests {
         assert_eq!(error("kill -KILL $$"), "sh failed (signal: 9 (SIGKILL))");
         let missing = run("portolan-no-such-program", &[], "").unwrap_err();
         assert_eq!(missing.to_string(), "portolan-no-such-program is not installed");
+    }
+
+    #[test]
+    fn a_program_that_waits_for_a_cpu_is_not_hung() {
+        let timed_out = |script| {
+            let mut command = Command::new("bash");
+            let output = output_within(command.args(["-c", script]), "", Duration::from_secs(2));
+            output.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
+        };
+        assert!(timed_out("exec sleep 30"));
+
+        // The threads and the program inherit the one CPU.
+        let mut one = CpuSet::new();
+        one.set(sched_getcpu());
+        sched_setaffinity(None, &one).unwrap();
+        let is_busy = AtomicBool::new(true);
+        let is_hung = thread::scope(|scope| {
+            for _ in 0..5 {
+                scope.spawn(|| {
+                    while is_busy.load(Ordering::Relaxed) {
+                        std::hint::spin_loop();
+                    }
+                });
+            }
+            let is_hung = timed_out("while ((SECONDS < 4)); do :; done");
+            is_busy.store(false, Ordering::Relaxed);
+            is_hung
+        });
+        assert!(!is_hung);
     }
 }

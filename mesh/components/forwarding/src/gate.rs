@@ -23,6 +23,9 @@ use socket2::{Domain, Socket, Type};
 use crate::fast_path::RENEWAL_INTERVAL;
 use rules::{Entrance, RENEWAL_MARK, Rules, TABLE, TABLES};
 
+const MODULES_REMEDY: &str =
+    "check that the kernel has the modules nft_nat, nft_chain_nat, nft_socket and nft_dup_ipv4";
+
 /// The rules of the gate. They belong to the thread that drives the planes.
 #[derive(Debug)]
 pub(crate) struct Gate {
@@ -168,26 +171,28 @@ impl Gate {
         let kept = kept.map(|it| (it.frontend.protocol, it.frontend.port)).collect();
         let own = dialled(node);
         let addresses = planes.fast_path_mut().map(|plane| plane.open_gate(&own)).transpose();
-        let done = addresses.map_err(|error| with_causes(&error)).and_then(|pairs| {
-            let mut entrances: Vec<Entrance> = entrances.into_values().collect();
-            entrances.sort_by(|a, b| a.order().cmp(&b.order()));
-            self.apply(Rules {
-                links: links.clone(),
-                cards: node.cards.clone(),
-                underlay: snapshot.node(&snapshot.me).map(|me| me.own_address()),
-                addresses: pairs.unwrap_or_default(),
-                shared,
-                kept,
-                entrances,
-            })
-        });
+        let done = addresses
+            .map_err(|error| format!("{}; {MODULES_REMEDY}", with_causes(&error)))
+            .and_then(|pairs| {
+                let mut entrances: Vec<Entrance> = entrances.into_values().collect();
+                entrances.sort_by(|a, b| a.order().cmp(&b.order()));
+                self.apply(Rules {
+                    links: links.clone(),
+                    cards: node.cards.clone(),
+                    underlay: snapshot.node(&snapshot.me).map(|me| me.own_address()),
+                    addresses: pairs.unwrap_or_default(),
+                    shared,
+                    kept,
+                    entrances,
+                })
+            });
         if !gone.is_empty() {
             let ports: BTreeSet<u16> = gone.iter().map(|frontend| frontend.port).collect();
             forget(&links.ranges, |port| ports.contains(&port));
         }
         self.release_handshakes(planes, &frontends, &links.ranges);
         self.problem = done.err().map(|error| {
-            format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}; check that the kernel has the modules nft_nat, nft_chain_nat, nft_socket and nft_dup_ipv4")
+            format!("cannot program the gate, so tasks do not see the addresses of clients that need it: {error}")
         });
         let mut cards = node.cards.values();
         let has_clients =
@@ -301,7 +306,10 @@ impl Gate {
             self.is_outdated = self.is_open == Some(true);
             // Screening needs more modules, and the other clients must not depend on them.
             rules.without_screening().map(|rest| self.apply(rest)).transpose()?;
-            return Err(error.to_string());
+            return Err(match error {
+                portolan_netfilter::Error::Hung(_) => format!("{error}; check the node's load"),
+                _ => format!("{error}; {MODULES_REMEDY}"),
+            });
         }
         (self.applied, self.is_open) = (Some(rules), Some(true));
         Ok(())
