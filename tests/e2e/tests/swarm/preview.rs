@@ -63,6 +63,14 @@ fn a_dry_run_changes_nothing_and_only_takes_the_named_services() -> Result<()> {
         "service create -d --name late -p 8083:80 --label portolan.enable=true web:blue",
     )?;
     cluster.docker(0, "service create -d --name other -p 8084:80 web:blue")?;
+    cluster.docker(0, "service create -d --name caller -l portolan.networks=mesh web:blue")?;
+    wait_until(PATIENCE, "the ignored label is reported", || {
+        let status = ask(manager, "status")?;
+        let mut findings = rows(&status["findings"]);
+        ensure!(findings.any(|it| it["subject"] == "service caller"), "{status:#}");
+        Ok(Some(()))
+    })?;
+    cluster.docker(0, "service rm caller")?;
     ensure!(
         sh(manager, &format!("{install} --dry-run"))?.matches("would keep its agent").count() == 3
     );
