@@ -76,6 +76,8 @@ impl Following {
     pub(super) fn delay(&self, at: &Outlook<'_>) -> Option<MoveDelay> {
         let distant = at.services.iter().filter(|service| !service.nodes.contains(&at.snapshot.me));
         let nodes: Vec<NodeId> = distant.flat_map(|service| &service.nodes).copied().collect();
+        let is_without_tasks =
+            !at.services.is_empty() && at.services.iter().all(|service| service.nodes.is_empty());
 
         let (node, reason) = match at.plan() {
             Some(plan) if at.is_updating() => (plan.node, "update"),
@@ -84,6 +86,7 @@ impl Following {
             Some(plan) => (plan.node, "settling"),
             None => match nodes.iter().copied().find(|node| at.is_closer(*node)) {
                 Some(node) => (node, at.obstacle(node).unwrap_or("not_ready")),
+                None if is_without_tasks => (at.snapshot.me, "no_task"),
                 None => (*nodes.first()?, "other_service"),
             },
         };

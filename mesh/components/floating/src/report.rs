@@ -124,7 +124,10 @@ impl Report<'_> {
             "failed" => format!(
                 "it cannot follow the task, because the link or the address_command of {node} failed; see that node's log"
             ),
-            "no_candidate" => stays("that node is not a candidate"),
+            "no_candidate" => stays(
+                "that node is not a candidate; check the address's list of nodes, and that the node is in its subnet",
+            ),
+            "no_task" => format!("it stays on {node} until the service has a healthy task"),
             "not_ready" => stays("that node is drained or not ready"),
             "serves_less" => stays("that node lacks a default route or a host-mode port's task"),
             "no_fast_path" => stays("that node has no fast path"),
