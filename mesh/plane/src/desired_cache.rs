@@ -17,7 +17,7 @@ use crate::{
     Policy,
     allowed::SharedSets,
     desired,
-    waits::{Moment, Waits},
+    waits::{Moment, Presence, Waits},
 };
 
 /// The frontends of the last snapshot, by service. Unchanged frontends keep their [`Arc`]s.
@@ -33,6 +33,7 @@ pub(crate) struct DesiredCache {
     with_callers: BTreeSet<ServiceId>,
     /// The services whose clients have to wait.
     waits: BTreeMap<ServiceId, Waits>,
+    presences: BTreeMap<ServiceId, Presence>,
     holds: HoldSettings,
     /// See [`crate::EnginePorts::local_services`].
     local_services: BTreeMap<ServiceId, BTreeSet<IpAddr>>,
@@ -182,6 +183,7 @@ impl DesiredCache {
         let before: BTreeMap<&Frontend, &Arc<FrontendSpec>> =
             before.iter().map(|spec| (&spec.frontend, spec)).collect();
         let earlier = &self.waits.remove(service).unwrap_or_default();
+        let earlier_presence = self.presences.remove(service);
         let Some(view) = snapshot.services.get(service) else {
             self.allowed.remove(service);
             return Vec::new();
@@ -192,7 +194,11 @@ impl DesiredCache {
             None => self.allowed.remove(service),
         };
 
-        let moment = Moment { snapshot, view, earlier, now_ms: (self.holds.now_ms)() };
+        let now_ms = (self.holds.now_ms)();
+        let presence = Presence::after(earlier_presence, snapshot, view, now_ms);
+        self.presences.extend(presence.map(|presence| (service.clone(), presence)));
+
+        let moment = Moment { snapshot, view, earlier, presence, now_ms };
         let mut waits = Waits::default();
         let local_bridges = self.local_services.get(service).cloned();
         let specs =

@@ -22,6 +22,36 @@ pub(crate) struct Waits {
     pub next_end_ms: Option<u64>,
 }
 
+/// Whether a service has a task. A node follows this even while it is on none of the service's networks, so that a caller
+/// that starts there during a gap is held too.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Presence {
+    Serving,
+    /// It lost its last task at this time.
+    LostAt(u64),
+}
+
+impl Presence {
+    /// Returns the state after a change, or `None` if the service has no virtual address or has never had a task.
+    pub(crate) fn after(
+        earlier: Option<Self>,
+        snapshot: &Snapshot,
+        view: &ServiceView,
+        now_ms: u64,
+    ) -> Option<Self> {
+        if !view.service.has_vips() {
+            return None;
+        }
+        if snapshot.tasks_behind(view).any(TaskView::is_in_rotation) {
+            return Some(Self::Serving);
+        }
+        earlier.map(|earlier| match earlier {
+            Self::Serving => Self::LostAt(now_ms),
+            lost @ Self::LostAt(_) => lost,
+        })
+    }
+}
+
 /// A service at one moment.
 #[derive(Clone, Copy)]
 pub(crate) struct Moment<'a> {
@@ -29,6 +59,7 @@ pub(crate) struct Moment<'a> {
     pub view: &'a ServiceView,
     /// The deadlines up to this moment.
     pub earlier: &'a Waits,
+    pub presence: Option<Presence>,
     pub now_ms: u64,
 }
 
@@ -69,8 +100,20 @@ impl Waits {
         let known = moment.earlier.regular_ends.get(&spec.frontend).copied();
         let (old_end, known) = match before.map_or(Hold::Off, |before| before.policy.hold) {
             Hold::Off if awaits_first_task(spec, moment) => (fresh_end, None),
-            // A frontend that had no task has lost none.
-            Hold::Off => return Hold::Off,
+            Hold::Off => match moment.presence {
+                // The node has joined the network during a gap.
+                Some(Presence::LostAt(lost_ms))
+                    if before.is_none() && !spec.frontend.is_published() =>
+                {
+                    let end = fresh_end.saturating_sub(moment.now_ms.saturating_sub(lost_ms));
+                    if end <= moment.now_ms {
+                        return Hold::Off;
+                    }
+                    (end, None)
+                }
+                // A frontend that had no task has lost none.
+                _ => return Hold::Off,
+            },
             Hold::Armed => (fresh_end, None),
             Hold::Until(end) if end <= moment.now_ms => return Hold::OVER,
             Hold::Until(_) if has_lost_ports && !was_renewed => (fresh_end, None),

@@ -151,6 +151,26 @@ fn callers_that_start_first_wait_only_if_a_task_is_expected() {
 }
 
 #[test]
+fn a_node_that_joins_the_network_during_a_gap_holds_its_callers_for_the_rest() {
+    for (joined, expected) in [(20, until(40)), (41, Hold::Off)] {
+        let mut node = Node::new(30_000);
+        let apart = World::of(&[ME, "n2"])
+            .with("n2", network("mesh", 4097, "10.1.0.0/16"))
+            .with("n2", attach("mesh", "10.1.1.0/24"))
+            .with("n2", Record::Service(app(None)));
+        let without_task = apart.snapshot(true);
+        let with_task = apart.with("n2", Record::Task(settled(2, &[80]))).snapshot(true);
+        for (second, snapshot) in [(0, with_task), (10, without_task)] {
+            NOW_MS.set(second * 1000);
+            node.0.update(&Arc::new(snapshot));
+            assert!(node.0.desired_state().is_empty());
+        }
+
+        assert_eq!(node.at(joined, &[app(None)], &[]).policy.hold, expected);
+    }
+}
+
+#[test]
 fn a_services_own_hold_prefers_waiting_to_a_container_that_starts_or_stops() {
     for state in [TaskState::Starting, TaskState::Draining] {
         let end = if state == TaskState::Starting { 81 } else { 21 };
