@@ -84,7 +84,9 @@ impl State {
                     setting == Setting::AddressNodes || self.has(name, Setting::AddressNodes);
                 self.has_agent(0) && (self.away.is_none() || !names_nodes)
             }
-            Step::List(_) | Step::AllowList(..) | Step::Exempt(..) => self.has_agent(0),
+            Step::List(_) | Step::Exempt(..) => self.has_agent(0),
+            // The previous release has no such command.
+            Step::AllowList(..) => self.has_agent(0) && !self.nodes[0].is_previous,
             _ => match step.task() {
                 Some(id) => self.has_agent(id.node()) && self.has_agent(0),
                 None => self.away.is_none(),
