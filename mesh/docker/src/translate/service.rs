@@ -15,8 +15,9 @@ pub(super) const STACK_LABEL: &str = "com.docker.stack.namespace";
 const LISTED_HOST_PORTS: usize = 4;
 /// The most ports of Swarm's mesh that the record lists a second time, to tell them from those of labels.
 const LISTED_MESH_PORTS: usize = 16;
-/// Unlike most labels, a service that is left to Docker fails without it, because its names do not resolve.
-const NETWORKS_LABEL: &str = "portolan.networks";
+/// The labels without which a service fails its clients. The others only improve on what Docker does.
+const ESSENTIAL_LABELS: [&str; 3] =
+    ["portolan.address", "portolan.networks", "portolan.proxy_protocol"];
 
 /// Converts a service to a declaration. Returns `None` if it is invalid, or if it goes to `unserved`.
 pub(super) fn of_swarm(
@@ -74,7 +75,10 @@ pub(super) fn of_swarm(
         service.unlabelled_targets = ports.map(portolan_model::Ports::targets_of).collect();
     }
     let is_chosen = selection.has(swarm, &labels);
-    let lacks_its_networks = !is_chosen && labels.contains_key(NETWORKS_LABEL);
+    let missed: Vec<&str> = ESSENTIAL_LABELS
+        .into_iter()
+        .filter(|name| !is_chosen && labels.contains_key(name))
+        .collect();
     let mut labels = Labels::apply(labels, &source, &mut service);
     labels.enabled &= is_chosen;
     service.is_updating = service.local_first && swarm.is_updating;
@@ -97,11 +101,11 @@ pub(super) fn of_swarm(
             && service.docker_vips.is_empty()
             && left_to_docker.is_empty());
     findings.extend(found);
-    if lacks_its_networks {
+    for label in missed {
         findings.push(Finding::new(
             Some(&id),
             &source,
-            NETWORKS_LABEL,
+            label,
             "it is ignored, because `portolan swarm install --only` left the service to Docker",
             "add the label portolan.enable=true, or run `portolan swarm install --all`",
         ));

@@ -12,5 +12,6 @@ mod labels;
 mod networks;
 mod plain;
 mod recording;
+mod selection;
 mod services;
 mod tasks;
