@@ -150,13 +150,15 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_waits_for_a_cpu_is_not_hung() {
+    fn a_program_that_sleeps_or_spins_is_hung_but_not_one_that_waits_for_a_cpu() {
         let timed_out = |script| {
             let mut command = Command::new("bash");
             let output = output_within(command.args(["-c", script]), "", Duration::from_secs(2));
             output.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
         };
-        assert!(timed_out("exec sleep 30"));
+        for hang in ["exec sleep 30", "kill -STOP $$", "while :; do :; done"] {
+            assert!(timed_out(hang), "{hang}");
+        }
 
         // The threads and the program inherit the one CPU.
         let mut one = CpuSet::new();
