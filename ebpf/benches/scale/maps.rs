@@ -35,8 +35,14 @@ fn through(slow: impl DataPlane, inside: &mut Inside) {
     let mut planes = Planes::new(slow, &snapshot);
     planes.set_fast_path(inside.plane.take().unwrap());
     let mut filling = Times::default();
-    let filled = filling.of(|| planes.update(&snapshot));
-    assert_eq!(filled, None, "{:?}", planes.fast_path_status());
+    let is_filled = filling.of(|| {
+        // The kernel may run out of per-CPU memory for a moment. The agent then tries again too.
+        let retries = std::iter::repeat_with(|| planes.update(&snapshot)).take(10);
+        #[expect(clippy::disallowed_methods, reason = "the planes ask for this delay")]
+        let waited = retries.map_while(|delay| delay.map(std::thread::sleep)).count();
+        waited < 10
+    });
+    assert!(is_filled, "{:?}", planes.fast_path_status());
     filling.row("all maps are filled");
     let mut whole = Times::default();
     let mut last = snapshot;
