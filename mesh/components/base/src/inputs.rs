@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::SystemTime};
 
 use portolan_api::{Code, Problem, Subject};
-use portolan_config::Config;
-use portolan_docker::{EngineState, EngineView};
+use portolan_config::{Config, DockerChoice, Seed};
+use portolan_docker::{EngineLink, EngineState, EngineView};
 use portolan_gossip::{Member, View};
 use portolan_model::{ServiceView, Snapshot};
 use tokio::sync::watch;
@@ -49,6 +49,27 @@ impl Inputs {
     /// Returns gossip's current view.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.members.borrow())
+    }
+
+    /// Returns true if the configuration or the engine suggests that there are other members.
+    pub fn expects_members(&self) -> bool {
+        let is_own =
+            |seed: &Seed| matches!(seed, Seed::Address(at) if at.ip() == self.config.advertise);
+        if !self.config.join.iter().all(is_own) {
+            return true;
+        }
+
+        let Some(engine) = self.docker.as_ref().map(|engine| engine.borrow().clone()) else {
+            return false;
+        };
+        match &engine.known {
+            // Only managers list the nodes.
+            Some(known) => known.observed.engine.swarm.is_some() && known.observed.nodes.len() != 1,
+            None => {
+                self.config.docker != DockerChoice::Auto
+                    || !matches!(engine.link, EngineLink::Absent { .. })
+            }
+        }
     }
 
     /// Returns all current values.

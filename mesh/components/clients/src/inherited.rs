@@ -1,7 +1,7 @@
 //! The bans that an earlier agent left in the kernel, but that the stored files lack. [`InheritedBans`] decides how long they
 //! stay in force.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use entrances::{BANS_TABLE, InheritedBans, LedgerState};
 use ipnetwork::IpNetwork;
@@ -19,6 +19,8 @@ use crate::{
 
 /// The name of the block list that takes the inherited entries, and the reason of all that is adopted.
 const RECOVERED: &str = "recovered";
+/// How long a node without `join` addresses waits to be contacted. The others try their own `join` addresses every 10 s.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Inherited {
@@ -91,7 +93,9 @@ impl Clients {
                 view.owners.get(&NodeId::of_name(&member.name)).map(|owner| &owner.records);
             records.is_some_and(|records| !records.is_empty() && records.get(DIGEST_KEY).is_none())
         };
-        let is_cut_off = active.is_empty() && self.expects_members();
+        // A node that lost its whole state knows no member until it has joined again.
+        let is_cut_off = active.is_empty()
+            && (self.inputs.expects_members() || self.started.elapsed() < CONTACT_TIMEOUT);
         let is_alone =
             view.synced && !is_cut_off && down.is_empty() && active.iter().all(has_no_ledger);
         match InheritedBans::decide(ledger, is_alone) {
@@ -104,18 +108,6 @@ impl Clients {
                 }
             }
         }
-    }
-
-    /// Returns true if the node probably belongs to a cluster. One that lost its whole state knows no member until it has
-    /// joined again.
-    fn expects_members(&self) -> bool {
-        let swarm_may_have_others = self.inputs.docker.as_ref().is_some_and(|engine| {
-            engine.borrow().known.as_ref().is_none_or(|known| {
-                // Only managers list the nodes.
-                known.observed.engine.swarm.is_some() && known.observed.nodes.len() != 1
-            })
-        });
-        swarm_may_have_others || !self.inputs.config.join.is_empty()
     }
 
     /// Copies the bans into the ledger. A later pass drops the originals, once the copies are in force.

@@ -140,15 +140,17 @@ impl Status {
     }
 
     fn memory_problem(&self) -> Option<Problem> {
+        const ALONE_REMEDY: &str = "if no other member will return, add the bans again, stop the agent, run `nft delete table inet NAME` for portolan_bans and portolan_lists, and start it";
+
         if let Some(reason) = &self.lost {
-            return Some(Problem::of_node(Code::RestrictionsLost, reason).remedy(
-                "they return as soon as a member that has them answers; otherwise add any missing bans again, and restart the agent",
-            ));
+            return Some(Problem::of_node(Code::RestrictionsLost, reason).remedy(format!(
+                "they return as soon as a member that has them answers; {ALONE_REMEDY}"
+            )));
         }
         let observed = "the previous agent banned clients that the stored bans and block lists do not include; they stay banned on this node for now";
         self.has_inherited.then(|| {
             Problem::of_node(Code::BansDiffer, observed).remedy(
-                "make sure that another member is reachable; if a block list is missing, load it again with `portolan ban --list`",
+                format!("make sure that another member is reachable, and load any missing block list with `portolan ban --list`; {ALONE_REMEDY}"),
             )
         })
     }

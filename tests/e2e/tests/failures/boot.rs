@@ -169,6 +169,7 @@ fn a_single_node_recovers_its_bans_from_the_kernel_or_reports_their_loss() -> Re
     lose_files(&mut cluster)?;
     start_agent(&mut cluster)?;
     ensure_closed(&cluster, &clients)?;
+    ensure!(has_problem(&cluster, "restrictions_lost")?, "it has not waited for other members");
     cluster.wait_no_problem(0)?;
 
     // The recovered entries are ordinary ones.

@@ -208,3 +208,45 @@ fn advice_fits_an_agent_that_is_a_service() {
     Arc::make_mut(&mut facts.cx.view).namesakes.insert(clone, at);
     assert!(facts.status().problems[1].ends_with("give it a unique host name"));
 }
+
+#[test]
+fn a_node_expects_members_only_with_a_seed_a_larger_swarm_or_a_silent_engine() {
+    use portolan_config::{Config, DockerChoice, Seed};
+    use tokio::sync::watch;
+
+    let engine = |swarm: Value, nodes: u8| {
+        let observed = Observed {
+            engine: read(json!({"Swarm": swarm})).unwrap(),
+            nodes: (1..=nodes).map(|number| read(node(number)).unwrap()).collect(),
+            ..Observed::default()
+        };
+        let wanted = portolan_docker::DesiredState::default();
+        EngineView { link: EngineLink::Up, known: Some(Arc::new(EngineState { observed, wanted })) }
+    };
+    let swarm = |is_manager| json!({"NodeID": "id1", "LocalNodeState": "active", "ControlAvailable": is_manager});
+    let absent = || EngineView { link: EngineLink::Absent(String::new()), known: None };
+    let down = EngineView { link: EngineLink::Down(String::new()), known: None };
+
+    for (case, seed, engine, expected) in [
+        ("no engine", None, absent(), false),
+        ("itself as a seed", Some(1), absent(), false),
+        ("another seed", Some(2), absent(), true),
+        ("a silent engine", None, down, true),
+        ("no Swarm", None, engine(json!({"LocalNodeState": "inactive"}), 0), false),
+        ("a Swarm of one", None, engine(swarm(true), 1), false),
+        ("a Swarm of two", None, engine(swarm(true), 2), true),
+        ("a worker", None, engine(swarm(false), 0), true),
+    ] {
+        let cx = portolan_fixtures::context();
+        let join = seed.map(|node: u8| Seed::Address(([10, 77, 0, node], 7946).into()));
+        let join = join.into_iter().collect();
+        let config = Config { join, docker: DockerChoice::Auto, ..portolan_fixtures::config() };
+        let inputs = base::Inputs {
+            config: Arc::new(config),
+            snapshots: watch::channel(cx.snapshot).1,
+            members: watch::channel(cx.view).1,
+            docker: Some(watch::channel(engine).1),
+        };
+        assert_eq!(inputs.expects_members(), expected, "{case}");
+    }
+}
