@@ -98,8 +98,8 @@ pub(crate) fn run_command(
     }
 }
 
-/// Kills the program after `timeout`. Its waits for a CPU do not count, up to [`LONG_TIMEOUT`]: on a busy node it is slow but not
-/// hung, and another attempt would only repeat its work.
+/// Kills the program after `timeout`. Its waits for a CPU do not count, because on a busy node it is slow but not hung. They
+/// never stretch the time beyond [`TIMEOUT`], since the callers also renew leases and have to stop in time.
 fn output_within(command: &mut Command, input: &str, timeout: Duration) -> io::Result<Output> {
     // A file in memory takes the whole script at once, and a pipe would block on a program that does not read.
     let mut script = File::from(memfd_create("script", MemfdFlags::CLOEXEC)?);
@@ -115,11 +115,13 @@ fn output_within(command: &mut Command, input: &str, timeout: Duration) -> io::R
 
     let mut left = timeout;
     while !left.is_zero() {
-        if let Ok(output) = ended.recv_timeout(left) {
-            return output;
+        match ended.recv_timeout(left) {
+            Ok(output) => return output,
+            Err(mpsc::RecvTimeoutError::Disconnected) => break,
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
         }
         let allowed = timeout + time_without_cpu(pid).unwrap_or_default();
-        left = allowed.min(LONG_TIMEOUT).saturating_sub(started.elapsed());
+        left = allowed.min(timeout.max(TIMEOUT)).saturating_sub(started.elapsed());
     }
     // It may have ended just now.
     let _ = process.and_then(|process| pidfd_send_signal(process, Signal::KILL));
