@@ -238,6 +238,21 @@ fn spec(
     }
 }
 
+/// Returns the [`hold`] of a service's first virtual address, even if this node is not on that network.
+pub(crate) fn hold_of_calls(snapshot: &Snapshot, view: &ServiceView, holds: HoldSettings) -> Hold {
+    let mut places = view.service.networks.iter().filter(|_| view.service.has_vips());
+    let Some((network, vip)) = places.find_map(|place| Some((&place.name, place.vip?))) else {
+        return Hold::Off;
+    };
+
+    let protocol = Protocol::Tcp;
+    let address = FrontendAddress::Vip(network.clone(), IpAddr::V4(vip));
+    let route =
+        TaskRoute { network: Some(network.as_str()), protocol, port: &|_| 0, is_local: false };
+    let (_, availability) = backends::of_frontend(snapshot, view, route);
+    hold(snapshot, view, &Frontend { address, port: 0, protocol }, availability, holds)
+}
+
 /// Returns a frontend's hold as if its last task had been lost just now. [`crate::waits`] corrects that by the past.
 fn hold(
     snapshot: &Snapshot,

@@ -127,7 +127,7 @@ impl DesiredCache {
                 changed(&before, snapshot)
             }
             _ => {
-                let known = self.services.keys();
+                let known = self.services.keys().chain(self.presences.keys());
                 known.chain(snapshot.services.keys()).cloned().collect()
             }
         };
@@ -195,7 +195,11 @@ impl DesiredCache {
         };
 
         let now_ms = (self.holds.now_ms)();
-        let presence = Presence::after(earlier_presence, snapshot, view, now_ms);
+        let presence = Presence::after(
+            earlier_presence,
+            desired::hold_of_calls(snapshot, view, self.holds),
+            now_ms,
+        );
         self.presences.extend(presence.map(|presence| (service.clone(), presence)));
 
         let moment = Moment { snapshot, view, earlier, presence, now_ms };

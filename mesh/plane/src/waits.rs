@@ -32,23 +32,14 @@ pub(crate) enum Presence {
 }
 
 impl Presence {
-    /// Returns the state after a change, or `None` if the service has no virtual address or has never had a task.
-    pub(crate) fn after(
-        earlier: Option<Self>,
-        snapshot: &Snapshot,
-        view: &ServiceView,
-        now_ms: u64,
-    ) -> Option<Self> {
-        if !view.service.has_vips() {
-            return None;
+    /// Returns the state after a change, or `None` if the service holds no callers or has never had a task.
+    pub(crate) fn after(earlier: Option<Self>, hold: Hold, now_ms: u64) -> Option<Self> {
+        match (hold, earlier) {
+            (Hold::Off, _) => None,
+            (Hold::Armed, _) => Some(Self::Serving),
+            (Hold::Until(_), Some(Self::Serving)) => Some(Self::LostAt(now_ms)),
+            (Hold::Until(_), _) => earlier,
         }
-        if snapshot.tasks_behind(view).any(TaskView::is_in_rotation) {
-            return Some(Self::Serving);
-        }
-        earlier.map(|earlier| match earlier {
-            Self::Serving => Self::LostAt(now_ms),
-            lost @ Self::LostAt(_) => lost,
-        })
     }
 }
 
