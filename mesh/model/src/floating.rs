@@ -204,7 +204,7 @@ pub struct AddressPart {
 /// What keeps an address from the node of a task that draws it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct MoveDelay {
-    /// The task's node.
+    /// The node that the reason is about: the task's, or the holder.
     #[n(0)]
     pub node: NodeId,
     /// One of the words in `docs/addresses.md`.

@@ -388,7 +388,7 @@ impl Election {
         if has_news || self.announced.is_none() {
             (self.announced, self.burst) = (None, if is_arp { BURST } else { 0 });
         } else if has_lost_candidate {
-            // These begin a second later. The probes for the lost node's own addresses need the frames first.
+            // Delay the announcements by a second, so that probes for the lost node's addresses get the rate limit first.
             self.announced = Some(at.now);
             self.burst = BURST;
         }

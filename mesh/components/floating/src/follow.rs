@@ -77,7 +77,7 @@ impl Following {
         let distant = at.services.iter().filter(|service| !service.nodes.contains(&at.snapshot.me));
         let nodes: Vec<NodeId> = distant.flat_map(|service| &service.nodes).copied().collect();
         let is_without_tasks =
-            !at.services.is_empty() && at.services.iter().all(|service| service.nodes.is_empty());
+            !at.services.is_empty() && at.services.iter().all(|service| at.awaits_task(service));
 
         let (node, reason) = match at.plan() {
             Some(plan) if at.is_updating() => (plan.node, "update"),
@@ -86,7 +86,7 @@ impl Following {
             Some(plan) => (plan.node, "settling"),
             None => match nodes.iter().copied().find(|node| at.is_closer(*node)) {
                 Some(node) => (node, at.obstacle(node).unwrap_or("not_ready")),
-                None if is_without_tasks => (at.snapshot.me, "no_task"),
+                None if is_without_tasks => (at.snapshot.me, "no_healthy_task"),
                 None => (*nodes.first()?, "other_service"),
             },
         };
@@ -109,6 +109,11 @@ impl Outlook<'_> {
 
     fn tasks(&self) -> impl Iterator<Item = &TaskView> {
         self.services.iter().flat_map(|service| self.snapshot.tasks_of(&service.view.service.id))
+    }
+
+    fn awaits_task(&self, service: &DrawingService<'_>) -> bool {
+        !self.snapshot.is_scaled_to_zero(service.view)
+            && !self.snapshot.tasks_behind(service.view).any(TaskView::is_in_rotation)
     }
 
     fn is_updating(&self) -> bool {

@@ -195,7 +195,10 @@ impl Holding {
         let node = node.filter(|_| !self.runs.is_busy());
 
         let mut delay = self.following.delay(&outlook);
-        if let Some(delay) = delay.as_mut().filter(|_| self.runs.problem().is_some()) {
+        if let Some(delay) = delay
+            .as_mut()
+            .filter(|delay| delay.node != round.snapshot.me && self.runs.problem().is_some())
+        {
             *delay = MoveDelay { node: round.snapshot.me, reason: "failed".to_owned() };
         }
         (node, delay)

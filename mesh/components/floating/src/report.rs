@@ -127,7 +127,7 @@ impl Report<'_> {
             "no_candidate" => stays(
                 "that node is not a candidate; check the address's list of nodes, and that the node is in its subnet",
             ),
-            "no_task" => format!("it stays on {node} until the service has a healthy task"),
+            "no_healthy_task" => format!("it stays on {node} until the service has a healthy task"),
             "not_ready" => stays("that node is drained or not ready"),
             "serves_less" => stays("that node lacks a default route or a host-mode port's task"),
             "no_fast_path" => stays("that node has no fast path"),

@@ -265,5 +265,5 @@ fn the_holder_says_why_the_address_has_not_followed() {
     world.run(5, &[("a1", 2, Healthy), ("b1", 1, Healthy)]);
     assert_eq!(world.reason(), Some("other_service"));
     world.run(5, &[("a1", 2, Starting)]);
-    assert_eq!(world.reason(), Some("no_task"));
+    assert_eq!(world.reason(), Some("no_healthy_task"));
 }
