@@ -107,7 +107,7 @@ pub(super) fn of_swarm(
             &source,
             label,
             "it is ignored, because `portolan swarm install --only` left the service to Docker",
-            "add the label portolan.enable=true, or run `portolan swarm install --all`",
+            "add the label portolan.enable=true, run `portolan swarm install --all`, or remove this label",
         ));
     }
     findings.extend(
