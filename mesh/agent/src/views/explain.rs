@@ -113,6 +113,8 @@ impl Facts {
             );
         }
         rules.dedup();
+        let report = floating::Report { cx: &self.cx };
+        let addresses = snapshot.services.get(id).map(|view| report.addresses_of(view));
         Some(ExplainedService {
             rules,
             service,
@@ -121,7 +123,7 @@ impl Facts {
             sides: self.sides(id),
             notes: self.slow_update_warning(id).into_iter().collect(),
             unheld_callers: Vec::new(),
-            addresses: floating::Report { cx: &self.cx }.addresses_of(snapshot.services.get(id)?),
+            addresses: addresses.unwrap_or_default(),
             encrypted: self.encryption().is_encrypted(),
             is_off_overlay: snapshot
                 .services
