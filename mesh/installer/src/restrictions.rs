@@ -132,7 +132,8 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
         let (owner, port) = (&row.owner, &row.port);
         if matches!(row.carrier.as_str(), "ebpf" | "relay") {
             // A service that was just removed keeps its port while it drains.
-            if row.service_id.as_ref().is_some_and(|id| services.iter().all(|it| it.id != *id)) {
+            let is_removed = |id: &String| services.iter().all(|service| service.id != *id);
+            if row.service_id.as_ref().is_some_and(is_removed) {
                 continue;
             }
             lines.insert(format!("{owner}: {port} closes, because only Portolan publishes it"));
