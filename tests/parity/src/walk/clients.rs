@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
+use super::step::Step;
 use crate::{load::send_during, netns::Netns, settings::stretched};
 
 /// Longer than a recreation, because a held client is not lost.
@@ -51,30 +52,37 @@ impl Clients {
         answer.with_context(|| format!("`{request}` at {server}"))
     }
 
-    /// Calls the servers in turn, ten times a second, while `work` runs. Returns once all calls have ended.
+    /// Calls the servers in turn, ten times a second, while `work` takes a step. Returns once all calls have ended.
     pub(super) fn during<T>(
         &self,
+        step: Step,
         servers: &[SocketAddr],
         work: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        send_during(&self.netns, servers.chunks(1).cycle(), |server| self.call(*server), work)
+        let call = |server: &SocketAddr| self.call(*server, step);
+        send_during(&self.netns, servers.chunks(1).cycle(), call, work)
     }
 
-    fn call(&self, server: SocketAddr) {
+    fn call(&self, server: SocketAddr, step: Step) {
         let timeout = stretched(LOAD_TIMEOUT);
         let is_refused = match TcpStream::connect_timeout(&server, timeout) {
             Ok(stream) => {
                 let connected = Instant::now();
-                if exchange(&stream, "name", timeout).is_ok() {
-                    return;
-                }
-                connected.elapsed() > stretched(CUT_WINDOW)
+                let Err(error) = exchange(&stream, "name", timeout) else { return };
+                !was_cut(step, error.kind(), connected.elapsed())
             }
             Err(error) => error.kind() != io::ErrorKind::ConnectionReset,
         };
         self.unserved.fetch_add(1, Ordering::Relaxed);
         self.refused.fetch_add(is_refused.into(), Ordering::Relaxed);
     }
+}
+
+/// Returns true if a connection that got no answer had reached the server before the step cut it. A server that loses its
+/// address cannot send a reset, so its clients wait until their timeout, with `-p` too.
+fn was_cut(step: Step, error: io::ErrorKind, open_for: Duration) -> bool {
+    let is_stranded = matches!(step, Step::Disconnect(_)) && error == io::ErrorKind::WouldBlock;
+    is_stranded || open_for <= stretched(CUT_WINDOW)
 }
 
 fn exchange(mut stream: &TcpStream, request: &str, timeout: Duration) -> io::Result<String> {
@@ -86,4 +94,21 @@ fn exchange(mut stream: &TcpStream, request: &str, timeout: Duration) -> io::Res
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(line.trim_end().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use io::ErrorKind::{ConnectionReset, WouldBlock};
+
+    use super::*;
+    use crate::walk::step::Network;
+
+    #[test]
+    fn only_a_disconnection_excuses_a_silent_connection() {
+        let disconnect = Step::Disconnect(Network::Home);
+        assert!(was_cut(disconnect, WouldBlock, LOAD_TIMEOUT));
+        assert!(was_cut(Step::Restart, ConnectionReset, Duration::ZERO));
+        assert!(!was_cut(disconnect, ConnectionReset, LOAD_TIMEOUT));
+        assert!(!was_cut(Step::Restart, WouldBlock, LOAD_TIMEOUT));
+    }
 }

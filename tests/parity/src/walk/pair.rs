@@ -122,7 +122,8 @@ impl Pair {
             self.check(Check::Answers, || checks.answers(Binding::Wildcard));
             Ok(())
         };
-        let done = checks.native.during(&native, || checks.labelled.during(&labelled, work));
+        let done =
+            checks.native.during(step, &native, || checks.labelled.during(step, &labelled, work));
         done.with_context(|| self.describe())?;
 
         if step.keeps_server() {
