@@ -16,6 +16,7 @@ mod holders;
 mod promises;
 mod schedule;
 mod second_day;
+mod starvation;
 mod topology;
 mod traffic;
 mod world;

@@ -50,7 +50,7 @@ fn has_missed_drain(attempt: &Attempt, absence: &Event, events: &[Event]) -> boo
     let entry = attempt.way.entry;
     let back = match absence.fault {
         Fault::Reload if absence.node == entry => absence.begun + CATCH_UP,
-        Fault::Pause if absence.node == entry => absence.until + seconds(1),
+        Fault::Pause | Fault::Starve if absence.node == entry => absence.until + seconds(1),
         _ if absence.ends_agent(entry) => absence.until + CATCH_UP,
         _ => return false,
     };

@@ -41,10 +41,14 @@ pub(crate) enum Fault {
     StalledLog,
     RefusingDisk,
     HangingNft,
+    /// The agent gets little CPU time, and its `nft` has as much work as with a long list.
+    Starve,
     /// The node has one more task, which is drained at the end.
     ExtraTask,
     /// The node declares another service, and changes one that serves.
     ExtraService,
+    /// The node declares a service, and must have its virtual address in the packet filter soon after the end.
+    LateService,
     /// A saboteur in the only task of `lone` drops all SYNs.
     DeafTask,
     /// A saboteur on the node drops the answers to SYNs at the port of `fast` as they leave the card.
@@ -77,13 +81,13 @@ pub(crate) enum Chore {
 
 use Fault::{
     Abandon, BadReload, Cable, Cut, DeafTask, Death, ExtraService, ExtraTask, HangingNft, Kill,
-    Leave, LostPort, MutePort, NoGossip, NoTunnel, Pause, RefusingDisk, Reload, Restart, Split,
-    StalledLog,
+    LateService, Leave, LostPort, MutePort, NoGossip, NoTunnel, Pause, RefusingDisk, Reload,
+    Restart, Split, StalledLog, Starve,
 };
 
 const OF_AGENT: &[Fault] = &[Pause, Kill, Restart, Reload, Reload, BadReload];
 const OF_NETWORK: &[Fault] = &[Cut, Cable, Split, NoGossip, NoTunnel];
-const OF_MACHINE: &[Fault] = &[StalledLog, RefusingDisk, HangingNft];
+const OF_MACHINE: &[Fault] = &[StalledLog, RefusingDisk, HangingNft, Starve];
 const CHANGES: &[Fault] = &[ExtraTask, ExtraService];
 /// The time within which all faults of a short round happen, in seconds. Together they stay below the promised 25 s.
 const SHORT: f64 = 23.0;
@@ -142,9 +146,9 @@ impl Event {
             && matches!(self.fault, Fault::Chore(_) | Kill | Restart | Leave | Abandon | Death)
     }
 
-    /// Returns true if a node's agent does not work during the fault.
+    /// Returns true if a node's agent does not work during the fault, or may be too slow to count.
     pub(crate) fn stops_agent(&self, node: usize) -> bool {
-        self.ends_agent(node) || self.node == node && self.fault == Pause
+        self.ends_agent(node) || self.node == node && matches!(self.fault, Pause | Starve)
     }
 }
 
@@ -161,6 +165,15 @@ pub(crate) fn round(number: usize, random: &mut SmallRng) -> Vec<Event> {
     nodes.shuffle(random);
     if number % 8 == 3 {
         nodes.sort_by_key(|node| *node >= FAST_NODES);
+    }
+    if number % 8 == 4 {
+        // The agent kills `nft` after 20 s, and then has less patience with it.
+        return vec![
+            Event::new(HangingNft, nodes[0], 0.0, SHORT),
+            Event::new(ExtraService, nodes[1], 0.5, SHORT),
+            Event::new(Starve, nodes[0], SHORT - 1.0, SHORT + 6.0),
+            Event::new(LateService, nodes[0], SHORT + 1.0, SHORT + 5.0),
+        ];
     }
     let any = random.random_range(0..NODES);
     let mut short = |faults: &[Fault], node: usize| {

@@ -9,17 +9,20 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, links::nft, stream};
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, links::nft, rows, stream};
 use portolan_testbed::{Namespace, Process, Signal, wait_until};
 
 use crate::{
     schedule::Fault,
+    starvation::Starvation,
     topology::{FAST_NODES, NODES, SERVICES},
     traffic::{Kind, Server, Way, serve},
 };
 
 /// The port of a service without traffic.
 const SPARE: u16 = 8004;
+/// Shorter than the minute for which an agent distrusts an `nft` that hung.
+const LATE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The packets that saboteurs drop. Open connections go on.
 const SYN: &str = "tcp flags & syn == syn";
@@ -27,9 +30,12 @@ const SYN: &str = "tcp flags & syn == syn";
 /// Starts an agent with the configuration, the log and the programs of its node's directory.
 const WRAPPER: &str =
     r#"dir=${4%/key}; PATH=$dir/bin:$PATH exec "$@" --config "$dir/config.toml" 2>>"$dir/fifo""#;
-/// An `nft` that does not answer while a file exists.
-const NFT: &str =
-    "#!/bin/sh\nwhile [ -e \"$0.hangs\" ]; do sleep 0.2; done\nPATH=${PATH#*:} exec nft \"$@\"\n";
+/// An `nft` that does not answer while one file exists, and first uses 0.3 s of CPU time while another does.
+const NFT: &str = r#"#!/bin/sh
+while [ -e "$0.hangs" ]; do sleep 0.2; done
+while [ -e "$0.labours" ] && read -r nanoseconds _ <"/proc/$$/schedstat" && [ "$nanoseconds" -lt 300000000 ]; do :; done
+PATH=${PATH#*:} exec nft "$@"
+"#;
 
 pub(crate) struct World {
     /// The servers and their tasks. The last one may be an extra task.
@@ -37,6 +43,7 @@ pub(crate) struct World {
     /// Each agent's log, and the program that copies it to a file.
     logs: Vec<(File, Process)>,
     other_listener: Option<TcpListener>,
+    starvation: Option<Starvation>,
     made: usize,
     pub cluster: Cluster,
 }
@@ -71,7 +78,14 @@ impl World {
             cluster.start_agent(node)?;
         }
         cluster.wait_ready()?;
-        let mut world = Self { tasks: Vec::new(), logs, other_listener: None, made: 0, cluster };
+        let mut world = Self {
+            tasks: Vec::new(),
+            logs,
+            other_listener: None,
+            starvation: None,
+            made: 0,
+            cluster,
+        };
         for (name, port, nodes) in SERVICES.into_iter().chain([("spare", SPARE, &[0][..])]) {
             world.cluster.apply(0, &stack(name, port, ""))?;
             world.cluster.wait_healthy_everywhere(name, 0)?;
@@ -157,6 +171,13 @@ impl World {
                 )
             }
             Fault::HangingNft => Ok(fs::write(cluster.file(node, "bin/nft.hangs"), "")?),
+            Fault::Starve => {
+                fs::write(cluster.file(node, "bin/nft.labours"), "")?;
+                let pid = cluster.agent(node)?.pid();
+                self.starvation = Some(Starvation::begin(cluster.node(node), pid)?);
+                Ok(())
+            }
+            Fault::LateService => cluster.apply(node, &stack("late", 8006, "")).map(drop),
             Fault::ExtraTask => {
                 self.add_task(if node < FAST_NODES { "fast" } else { "mixed" }, node, true)
             }
@@ -210,6 +231,14 @@ impl World {
                 nft(place, &format!("delete table {family} saboteur"))
             }
             Fault::HangingNft => Ok(fs::remove_file(cluster.file(node, "bin/nft.hangs"))?),
+            Fault::Starve => {
+                self.starvation.take().context("no starved node")?.end()?;
+                Ok(fs::remove_file(cluster.file(node, "bin/nft.labours"))?)
+            }
+            Fault::LateService => {
+                self.wait_in_filter(node, "late").with_context(|| self.logs[node].1.log_tail())?;
+                self.cluster.cli(node, &["rm", "late"]).map(drop)
+            }
             Fault::ExtraTask => {
                 let (_, task) = self.tasks.last().context("no task")?;
                 cluster.cli(node, &["task", "drain", &task.id]).map(drop)
@@ -219,6 +248,19 @@ impl World {
                 cluster.apply(node, &stack("mixed", 8002, "")).map(drop)
             }
         }
+    }
+
+    /// Waits until a node's packet filter has the virtual address of a service.
+    fn wait_in_filter(&self, node: usize, service: &str) -> Result<()> {
+        let services = self.cluster.json(node, &["services"])?;
+        let row = rows(&services).find(|row| row["name"] == service).context("no such service")?;
+        let address = row["vips"][0][1].as_str().context("no virtual address")?;
+
+        wait_until(LATE_TIMEOUT, format!("the packet filter has {address}"), || {
+            let list = ["nft", "list set inet portolan_overlay vips"];
+            let set = self.cluster.node(node).run(list)?.stdout;
+            Ok(set.split([' ', ',', '\n', '\t']).any(|word| word == address).then_some(()))
+        })
     }
 
     /// Returns a saboteur's namespace, the family of its table, and its hook with the packets that it drops.
