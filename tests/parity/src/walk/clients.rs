@@ -18,6 +18,8 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(25);
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(4);
 /// A connection that ends sooner without an answer was open when its server stopped. A later end is a failed hold.
 const CUT_WINDOW: Duration = Duration::from_secs(1);
+/// The number of connections that may be open at the moment at which a server loses its address.
+const MAX_STRANDED: u64 = 2;
 
 /// The clients of one twin during one step.
 #[derive(Debug)]
@@ -25,11 +27,13 @@ pub(super) struct Clients {
     netns: Netns,
     refused: AtomicU64,
     unserved: AtomicU64,
+    stranded: AtomicU64,
 }
 
 impl Clients {
     pub(super) fn new(netns: Netns) -> Self {
-        Self { netns, refused: AtomicU64::new(0), unserved: AtomicU64::new(0) }
+        let [refused, unserved, stranded] = [0; 3].map(AtomicU64::new);
+        Self { netns, refused, unserved, stranded }
     }
 
     /// Returns the number of steady clients that never reached a server.
@@ -69,20 +73,22 @@ impl Clients {
             Ok(stream) => {
                 let connected = Instant::now();
                 let Err(error) = exchange(&stream, "name", timeout) else { return };
-                !was_cut(step, error.kind(), connected.elapsed())
+                !self.was_cut(step, error.kind(), connected.elapsed())
             }
             Err(error) => error.kind() != io::ErrorKind::ConnectionReset,
         };
         self.unserved.fetch_add(1, Ordering::Relaxed);
         self.refused.fetch_add(is_refused.into(), Ordering::Relaxed);
     }
-}
 
-/// Returns true if a connection that got no answer had reached the server before the step cut it. A server that loses its
-/// address cannot send a reset, so its clients wait until their timeout, with `-p` too.
-fn was_cut(step: Step, error: io::ErrorKind, open_for: Duration) -> bool {
-    let is_stranded = matches!(step, Step::Disconnect(_)) && error == io::ErrorKind::WouldBlock;
-    is_stranded || open_for <= stretched(CUT_WINDOW)
+    /// Returns true if a connection that got no answer had reached the server before the step cut it. A server that loses
+    /// its address cannot send a reset, so its clients wait until their timeout, with `-p` too.
+    fn was_cut(&self, step: Step, error: io::ErrorKind, open_for: Duration) -> bool {
+        if matches!(step, Step::Disconnect(_)) && error == io::ErrorKind::WouldBlock {
+            return self.stranded.fetch_add(1, Ordering::Relaxed) < MAX_STRANDED;
+        }
+        open_for <= stretched(CUT_WINDOW)
+    }
 }
 
 fn exchange(mut stream: &TcpStream, request: &str, timeout: Duration) -> io::Result<String> {
@@ -104,11 +110,14 @@ mod tests {
     use crate::walk::step::Network;
 
     #[test]
-    fn only_a_disconnection_excuses_a_silent_connection() {
-        let disconnect = Step::Disconnect(Network::Home);
-        assert!(was_cut(disconnect, WouldBlock, LOAD_TIMEOUT));
-        assert!(was_cut(Step::Restart, ConnectionReset, Duration::ZERO));
-        assert!(!was_cut(disconnect, ConnectionReset, LOAD_TIMEOUT));
-        assert!(!was_cut(Step::Restart, WouldBlock, LOAD_TIMEOUT));
+    fn only_a_disconnection_excuses_silent_connections_and_only_two() {
+        let (clients, disconnect) =
+            (Clients::new(Netns("none".into())), Step::Disconnect(Network::Home));
+        assert!(clients.was_cut(Step::Restart, ConnectionReset, Duration::ZERO));
+        assert!(!clients.was_cut(Step::Restart, WouldBlock, LOAD_TIMEOUT));
+        assert!(!clients.was_cut(disconnect, ConnectionReset, LOAD_TIMEOUT));
+
+        let excused = [(); 3].map(|()| clients.was_cut(disconnect, WouldBlock, LOAD_TIMEOUT));
+        assert_eq!(excused, [true, true, false]);
     }
 }
