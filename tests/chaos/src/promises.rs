@@ -57,9 +57,11 @@ fn has_missed_drain(attempt: &Attempt, absence: &Event, events: &[Event]) -> boo
     let is_missed = |task: &Event| {
         task.fault == Fault::ExtraTask && task.node < FAST_NODES && task.until <= attempt.began
     };
+    // A starved agent also learns of later tasks.
+    let last_news = if absence.fault == Fault::Starve { absence.until } else { absence.begun };
     attempt.way.service != LONE
         && attempt.began <= back
-        && during(events, absence.begun, absence.begun, seconds(1)).any(is_missed)
+        && during(events, absence.begun, last_news, seconds(1)).any(is_missed)
 }
 
 fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {

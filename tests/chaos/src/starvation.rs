@@ -1,4 +1,4 @@
-//! An overloaded node: its agent and the agent's programs share one CPU with programs that never rest.
+//! An overloaded node: its agent and the agent's programs share one CPU with busy loops.
 
 use std::fs;
 
@@ -10,33 +10,35 @@ use rustix::{
     thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity},
 };
 
-const RIVALS: usize = 6;
-/// The rivals and the starved agent are this much nicer than the test, so that the other nodes keep their CPU time.
+const LOOPS: usize = 6;
+/// A busy loop that also ends if the test is killed.
+const LOOP: &str = r#"while [ -d "/proc/$PPID" ]; do :; done"#;
+/// The loops and the starved agent are this much nicer than the test, so that the other nodes keep their CPU time.
 const NICENESS: i32 = 10;
 
-/// The rivals of a starved agent. They end when this is dropped.
+/// A starved agent with its busy loops, which end when this is dropped.
 pub(crate) struct Starvation {
     agent: u32,
-    rivals: Vec<Process>,
+    loops: Vec<Process>,
 }
 
 impl Starvation {
     pub(crate) fn begin(machine: &Namespace, agent: u32) -> Result<Self> {
-        let rival = |_| machine.spawn(machine.command("sh").args(["-c", "while :; do :; done"]));
-        let rivals: Vec<Process> = (0..RIVALS).map(rival).collect::<Result<_>>()?;
+        let start = |_| machine.spawn(machine.command("sh").args(["-c", LOOP]));
+        let loops: Vec<Process> = (0..LOOPS).map(start).collect::<Result<_>>()?;
 
         let mut one = CpuSet::new();
         one.set(sched_getcpu());
         let niceness = getpriority_process(None)? + NICENESS;
-        for pid in rivals.iter().map(Process::pid).chain([agent]) {
+        for pid in loops.iter().map(Process::pid).chain([agent]) {
             schedule(pid, &one, niceness)?;
         }
-        Ok(Self { agent, rivals })
+        Ok(Self { agent, loops })
     }
 
     /// Gives the agent the CPUs and the priority of the test again.
     pub(crate) fn end(self) -> Result<()> {
-        drop(self.rivals);
+        drop(self.loops);
         schedule(self.agent, &sched_getaffinity(None)?, getpriority_process(None)?)
     }
 }

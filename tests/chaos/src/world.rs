@@ -21,7 +21,7 @@ use crate::{
 
 /// The port of a service without traffic.
 const SPARE: u16 = 8004;
-/// Shorter than the minute for which an agent distrusts an `nft` that hung.
+/// Shorter than the minute after a hang, in which `nft` has a timeout of 1 s.
 const LATE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The packets that saboteurs drop. Open connections go on.
@@ -33,7 +33,7 @@ const WRAPPER: &str =
 /// An `nft` that does not answer while one file exists, and first uses 0.3 s of CPU time while another does.
 const NFT: &str = r#"#!/bin/sh
 while [ -e "$0.hangs" ]; do sleep 0.2; done
-while [ -e "$0.labours" ] && read -r nanoseconds _ <"/proc/$$/schedstat" && [ "$nanoseconds" -lt 300000000 ]; do :; done
+while [ -e "$0.slow" ] && read -r nanoseconds _ <"/proc/$$/schedstat" && [ "$nanoseconds" -lt 300000000 ]; do :; done
 PATH=${PATH#*:} exec nft "$@"
 "#;
 
@@ -172,7 +172,7 @@ impl World {
             }
             Fault::HangingNft => Ok(fs::write(cluster.file(node, "bin/nft.hangs"), "")?),
             Fault::Starve => {
-                fs::write(cluster.file(node, "bin/nft.labours"), "")?;
+                fs::write(cluster.file(node, "bin/nft.slow"), "")?;
                 let pid = cluster.agent(node)?.pid();
                 self.starvation = Some(Starvation::begin(cluster.node(node), pid)?);
                 Ok(())
@@ -233,7 +233,7 @@ impl World {
             Fault::HangingNft => Ok(fs::remove_file(cluster.file(node, "bin/nft.hangs"))?),
             Fault::Starve => {
                 self.starvation.take().context("no starved node")?.end()?;
-                Ok(fs::remove_file(cluster.file(node, "bin/nft.labours"))?)
+                Ok(fs::remove_file(cluster.file(node, "bin/nft.slow"))?)
             }
             Fault::LateService => {
                 self.wait_in_filter(node, "late").with_context(|| self.logs[node].1.log_tail())?;
