@@ -76,8 +76,6 @@ impl Following {
     pub(super) fn delay(&self, at: &Outlook<'_>) -> Option<MoveDelay> {
         let distant = at.services.iter().filter(|service| !service.nodes.contains(&at.snapshot.me));
         let nodes: Vec<NodeId> = distant.flat_map(|service| &service.nodes).copied().collect();
-        let is_without_tasks =
-            !at.services.is_empty() && at.services.iter().all(|service| at.awaits_task(service));
 
         let (node, reason) = match at.plan() {
             Some(plan) if at.is_updating() => (plan.node, "update"),
@@ -86,7 +84,7 @@ impl Following {
             Some(plan) => (plan.node, "settling"),
             None => match nodes.iter().copied().find(|node| at.is_closer(*node)) {
                 Some(node) => (node, at.obstacle(node).unwrap_or("not_ready")),
-                None if is_without_tasks => (at.snapshot.me, "no_healthy_task"),
+                None if at.awaits_task() => (at.snapshot.me, "no_healthy_task"),
                 None => (*nodes.first()?, "other_service"),
             },
         };
@@ -111,9 +109,13 @@ impl Outlook<'_> {
         self.services.iter().flat_map(|service| self.snapshot.tasks_of(&service.view.service.id))
     }
 
-    fn awaits_task(&self, service: &DrawingService<'_>) -> bool {
-        !self.snapshot.is_scaled_to_zero(service.view)
-            && !self.snapshot.tasks_behind(service.view).any(TaskView::is_in_rotation)
+    /// Returns true if a service should have a healthy task, but none has one.
+    fn awaits_task(&self) -> bool {
+        let views = || self.services.iter().map(|service| service.view);
+        views().any(|view| !self.snapshot.is_scaled_to_zero(view))
+            && !views()
+                .flat_map(|view| self.snapshot.tasks_behind(view))
+                .any(TaskView::is_in_rotation)
     }
 
     fn is_updating(&self) -> bool {

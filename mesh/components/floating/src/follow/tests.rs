@@ -266,4 +266,11 @@ fn the_holder_says_why_the_address_has_not_followed() {
     assert_eq!(world.reason(), Some("other_service"));
     world.run(5, &[("a1", 2, Starting)]);
     assert_eq!(world.reason(), Some("no_healthy_task"));
+
+    world.services[1].is_scaled_to_zero = true;
+    world.run(5, &[("a1", 2, Starting)]);
+    assert_eq!(world.reason(), Some("no_healthy_task"));
+    world.services[0].is_scaled_to_zero = true;
+    world.run(5, &[]);
+    assert_eq!(world.reason(), None);
 }
