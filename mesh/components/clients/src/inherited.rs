@@ -19,7 +19,8 @@ use crate::{
 
 /// The name of the block list that takes the inherited entries, and the reason of all that is adopted.
 const RECOVERED: &str = "recovered";
-/// How long a node without `join` addresses waits to be contacted. The others try their own `join` addresses every 10 s.
+/// How long a node without `join` addresses waits to be contacted. Each other node tries one of its missing
+/// `join` addresses every 5 to 15 s, so the wait can be too short if several of those are dead.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use base::{metrics::Exposition, monotonic_ms};
 use entrances::BanStatus;
 use portolan_api::{Code, Problem, Subject};
-use portolan_model::Node;
+use portolan_model::{Node, Remedy};
 
 use crate::{
     ledger::{Ledger, MAX_BANS, MAX_WORKER_BANS},
@@ -140,17 +140,20 @@ impl Status {
     }
 
     fn memory_problem(&self) -> Option<Problem> {
-        const ALONE_REMEDY: &str = "if no other member will return, add the bans again, stop the agent, run `nft delete table inet NAME` for portolan_bans and portolan_lists, and start it";
+        let if_alone = format!(
+            "if no other member will return, add the bans again; then {}",
+            Remedy::DropInheritedBans
+        );
 
         if let Some(reason) = &self.lost {
             return Some(Problem::of_node(Code::RestrictionsLost, reason).remedy(format!(
-                "they return as soon as a member that has them answers; {ALONE_REMEDY}"
+                "they return as soon as a member that has them answers, and a single node takes them from its kernel within a minute; {if_alone}"
             )));
         }
         let observed = "the previous agent banned clients that the stored bans and block lists do not include; they stay banned on this node for now";
         self.has_inherited.then(|| {
             Problem::of_node(Code::BansDiffer, observed).remedy(
-                format!("make sure that another member is reachable, and load any missing block list with `portolan ban --list`; {ALONE_REMEDY}"),
+                format!("make sure that another member is reachable, and load any missing block list with `portolan ban --list`; {if_alone}"),
             )
         })
     }
