@@ -55,9 +55,10 @@ impl Choice {
     }
 
     /// Returns the decision of `auto` in a new installation, with its reason and the command that changes it.
+    /// It is printed before the attempt to encrypt, which may fail.
     pub(super) fn decision(&self) -> Option<String> {
         let (state, change) =
-            if self.reason.needs_encryption() { ("on", TURN_OFF) } else { ("off", TURN_ON) };
+            if self.reason.needs_encryption() { ("planned", TURN_OFF) } else { ("off", TURN_ON) };
         let line = format!("Encryption: {state}, because {}. {change}", self.reason);
         (self.mode == Some(Mode::Auto)).then_some(line)
     }
@@ -233,5 +234,13 @@ mod tests {
         }
         assert!(choice(Some(Mode::Auto)).advice(true).unwrap().contains("encryption off"));
         assert_eq!(choice(Some(Mode::Auto)).advice(false), None);
+    }
+
+    #[test]
+    fn the_decision_does_not_claim_that_encryption_is_on() {
+        let decision = |reason| Choice { mode: Some(Mode::Auto), reason }.decision().unwrap();
+        let encrypted = decision(Reason::EncryptedNetwork("db".into()));
+        assert!(encrypted.starts_with("Encryption: planned, because"), "{encrypted}");
+        assert!(decision(Reason::Vpn).starts_with("Encryption: off, because"));
     }
 }

@@ -49,7 +49,11 @@ fn private_addresses_stay_in_clear_text_and_later_runs_only_advise() -> Result<(
     form_swarm(&cluster, [&first, &second])?;
 
     cluster.docker(0, "network create -d overlay --opt encrypted secrets")?;
-    prints(&cluster, "auto --dry-run", "Encryption: on, because the network secrets is encrypted")?;
+    prints(
+        &cluster,
+        "auto --dry-run",
+        "Encryption: planned, because the network secrets is encrypted",
+    )?;
     cluster.docker(0, "network rm secrets")?;
 
     let printed =
@@ -98,8 +102,11 @@ fn public_addresses_are_encrypted() -> Result<()> {
         "{preview}{left}"
     );
 
-    let printed =
-        prints(&cluster, "auto", "Encryption: on, because n1 has the public address 203.0.113.1")?;
+    let printed = prints(
+        &cluster,
+        "auto",
+        "Encryption: planned, because n1 has the public address 203.0.113.1",
+    )?;
     ensure!(
         printed.contains(outcome(&cluster)?) && stored_choice(&cluster)? == "true",
         "{printed}"
@@ -121,7 +128,7 @@ fn a_public_data_path_beside_private_addresses_is_encrypted() -> Result<()> {
 
     // The nodes learn each other's data path by gossip.
     wait_until(portolan_e2e::PATIENCE, "the preview encrypts", || {
-        prints(&cluster, "auto --dry-run", "Encryption: on").map(Some)
+        prints(&cluster, "auto --dry-run", "Encryption: planned").map(Some)
     })?;
     Ok(())
 }
