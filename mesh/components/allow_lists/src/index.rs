@@ -47,6 +47,20 @@ impl AllowListIndex {
         self.0.get(name).filter(|version| version.hash.is_some())
     }
 
+    /// Returns the existing list that an unknown name probably means: one typo per three characters, two at most.
+    pub(crate) fn similar(&self, name: &str) -> Option<&str> {
+        if self.get(name).is_some() {
+            return None;
+        }
+
+        let name = name.to_ascii_lowercase();
+        let close = self.lists().filter_map(|(list, ..)| {
+            let typos = strsim::osa_distance(&name, &list.to_ascii_lowercase());
+            (typos <= 2 && typos * 3 <= list.len()).then_some((typos, list))
+        });
+        close.min().map(|(_, list)| list)
+    }
+
     /// Records a command, and raises the version's stamp as far as necessary.
     pub(crate) fn set(&mut self, name: &str, mut version: AllowListVersion) {
         if let Some(replaced) = self.0.get(name) {

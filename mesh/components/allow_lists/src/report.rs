@@ -49,8 +49,16 @@ impl NamedLists {
         {
             for (list, names) in users {
                 let Some(observed) = missing(list) else { continue };
-                let problem =
-                    |name: &String| Problem::new(Code::AllowListMissing, subject(name), &observed);
+                let similar = state.index.similar(list);
+                let problem = |name: &String| {
+                    let problem = Problem::new(Code::AllowListMissing, subject(name), &observed);
+                    match similar {
+                        Some(similar) => problem.remedy(format!(
+                            "did you mean @{similar}? Otherwise load it with `portolan allow --list {list} -f FILE`"
+                        )),
+                        None => problem,
+                    }
+                };
                 problems.extend(names.iter().map(problem));
             }
         }

@@ -174,6 +174,27 @@ fn a_list_must_stay_within_the_limits_and_keep_half_its_length() {
 }
 
 #[test]
+fn a_misspelt_name_suggests_an_existing_list() {
+    let mut index = AllowListIndex::default();
+    for name in ["cdn", "office", "offices"] {
+        index.set(name, version(1, Some(1)));
+    }
+    index.set("partners", version(1, None));
+
+    for (name, expected) in [
+        ("ofice", Some("office")),
+        ("CDN", Some("cdn")),
+        ("vpn", None),
+        // This list was removed.
+        ("partner", None),
+        // This list exists, although the node may lack its entries.
+        ("office", None),
+    ] {
+        assert_eq!(index.similar(name), expected, "{name}");
+    }
+}
+
+#[test]
 fn only_the_oldest_removals_are_forgotten() {
     let mut index = AllowListIndex::default();
     index.set("cdn", version(0, Some(1)));
