@@ -222,6 +222,17 @@ fn a_wrong_restriction_shuts_clients_out_and_says_so() {
 }
 
 #[test]
+fn a_list_name_without_its_at_sign_gets_a_hint() {
+    for (entry, has_hint) in [("cdn", true), ("office.example.com", false), ("10.0.0.300", false)] {
+        let (service, labels) = read(&[("portolan.allow", entry)]);
+        assert!(service.allow_lists.is_empty(), "{entry}");
+
+        let [problem] = &labels.wrong[..] else { panic!("{entry}: {:?}", labels.wrong) };
+        assert_eq!(problem.to_string().contains(&format!("@{entry}")), has_hint, "{problem}");
+    }
+}
+
+#[test]
 fn ipv4_mapped_entries_allow_ipv4_clients() {
     let (service, _) =
         read(&[("portolan.allow", "::ffff:192.0.2.1, ::ffff:198.51.100.0/120, ::/0")]);

@@ -115,6 +115,7 @@ fn read_allow(at: &At<'_>, service: &mut Service) {
                 (Some(_), _) => wrong.push((item, Some(invalid_name(entry)))),
                 (None, Ok(range)) => listed.push(unmapped(range)),
                 (None, Err(_)) if entry == NONE => says_none = true,
+                (None, Err(_)) if is_bare_name(entry) => wrong.push((item, Some(bare_name(entry)))),
                 (None, Err(error)) => wrong.push((item, Some(Fault::of(&error)))),
             }
         }
@@ -160,6 +161,20 @@ fn unmapped(range: IpNetwork) -> IpNetwork {
     let ip = range.ip().to_canonical();
     let prefix = range.prefix().checked_sub(96).filter(|_| range.is_ipv6() && ip.is_ipv4());
     prefix.and_then(|prefix| IpNetwork::new(ip, prefix).ok()).unwrap_or(range)
+}
+
+/// Returns true for what looks like a list's name without its `@`, rather than a host name or a mistyped address.
+fn is_bare_name(entry: &str) -> bool {
+    is_list_name(entry)
+        && entry.starts_with(|first: char| first.is_ascii_alphabetic())
+        && !entry.contains('.')
+}
+
+fn bare_name(entry: &str) -> Fault {
+    Fault::new(
+        format!("{} is not a network", quoted(entry)),
+        format!("write @{entry} for a named allow list, or a network such as 10.1.0.0/20"),
+    )
 }
 
 fn invalid_name(entry: &str) -> Fault {

@@ -278,7 +278,7 @@ fn options_of_a_service() {
             "1:132: services.web.x-portolan.plane: 'epbf' is not a valid value; did you mean ebpf?",
             "1:154: services.web.x-portolan.proxy_protocol: 'v3' is not a valid value; write v1, v2 or v2-every-datagram",
             "1:166: services.web.x-portolan.allow[0]: 10.0.0.1/8 is a host address, not a network; write 10.0.0.0/8",
-            "1:178: services.web.x-portolan.allow[1]: 'x' is not a network; write an address and a prefix length, such as 10.1.0.0/20",
+            "1:178: services.web.x-portolan.allow[1]: 'x' is not a network; write @x for a named allow list, or a network such as 10.1.0.0/20",
             "1:189: services.web.x-portolan.tasks: found a map; write a list",
             "1:193: services.web.x-portolan.healt: unknown key; did you mean health?",
             "1:232: services.api.x-portolan.allow: the list is empty; write `none` if you mean that, or remove `allow`",
