@@ -103,7 +103,12 @@ pub struct OverlayFailure {
 
 impl OverlayFailure {
     pub(crate) fn problem(&self) -> Problem {
-        Problem::new(Code::OverlayFailed, "overlay", format!("{}: {}", self.subject, self.reason))
+        let observed = match &self.subject {
+            // The problem's subject already names the whole overlay.
+            Subject::All => self.reason.clone(),
+            part => format!("{part}: {}", self.reason),
+        };
+        Problem::new(Code::OverlayFailed, "overlay", observed)
     }
 }
 
@@ -500,5 +505,22 @@ fn log_changes(before: &[OverlayFailure], now: &[OverlayFailure]) {
         before.iter().filter(|problem| !now.contains(problem)).map(OverlayFailure::problem)
     {
         tracing::info!("resolved: {problem}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_names_the_overlay_once() {
+        for (subject, observed) in
+            [(Subject::All, "EPERM"), (Subject::Encryption, "encryption: EPERM")]
+        {
+            let problem = OverlayFailure { subject, reason: "EPERM".to_owned() }.problem();
+            assert!(problem.is(Code::OverlayFailed));
+            assert_eq!(problem.subject, "overlay");
+            assert_eq!(problem.observed, observed);
+        }
     }
 }
