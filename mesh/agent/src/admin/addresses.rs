@@ -52,7 +52,14 @@ pub(super) async fn add(
         })
     })
     .await?;
-    row(&shared, ip).await.map(Json)
+    let mut added = row(&shared, ip).await?;
+    drop_excluded_candidates(&mut added);
+    Ok(Json(added))
+}
+
+/// Drops the candidates that the new settings exclude. They withdraw only once gossip has reached them.
+fn drop_excluded_candidates(row: &mut AddressRow) {
+    row.candidates.retain(|node| row.options.allows(node) || row.holders.contains(node));
 }
 
 pub(super) async fn remove(
@@ -123,4 +130,27 @@ async fn row(shared: &Shared, ip: IpAddr) -> Result<AddressRow, Refusal> {
 
 fn parse(address: &str) -> Result<IpAddr, Refusal> {
     parse_floating(address).map_err(|error| Refusal::bad_input(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_excluded_node_is_a_candidate_only_while_it_holds_the_address() {
+        let candidates = |nodes: &[&str]| {
+            let row = json!({
+                "address": "192.0.2.100", "nodes": nodes, "added": true, "services": [],
+                "holders": ["n1"], "candidates": ["n1", "n2", "n3"], "problems": [],
+            });
+            let mut row: AddressRow = serde_json::from_value(row).unwrap();
+            drop_excluded_candidates(&mut row);
+            row.candidates
+        };
+        assert_eq!(candidates(&[]), ["n1", "n2", "n3"]);
+        assert_eq!(candidates(&["n1"]), ["n1"]);
+        assert_eq!(candidates(&["n2"]), ["n1", "n2"]);
+    }
 }
