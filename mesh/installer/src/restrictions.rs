@@ -106,21 +106,31 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
         let line = "cannot list floating addresses or the ports published by stack files and non-Swarm containers, because the agent is unreachable";
         return NodeChanges { lines: vec![line.to_owned()], ..NodeChanges::default() };
     };
+    node_changes(addresses.ok().as_deref(), &entrances, &services, has_ipvs)
+}
+
+/// Derives the changes from the agent's answers. `addresses` is `None` if the agent did not list them.
+fn node_changes(
+    addresses: Option<&[AddressRow]>,
+    entrances: &[EntranceRow],
+    services: &[ServiceRow],
+    has_ipvs: bool,
+) -> NodeChanges {
     let of_swarm = services.iter().filter(|it| it.spec_version >= Service::FIRST_OF_SWARM);
     let of_swarm: BTreeSet<&String> = of_swarm.map(|it| &it.id).collect();
     let has = |row: &EntranceRow, name| row.restrictions.iter().any(|it| it.name == name);
     let mut lines: BTreeSet<String> = match addresses {
-        Ok(rows) => rows
+        Some(rows) => rows
             .iter()
             .map(|row| {
                 format!("address {}: this floating address becomes unreachable", row.address)
             })
             .collect(),
-        Err(_) => {
+        None => {
             ["any floating addresses are removed; the agent did not list them".to_owned()].into()
         }
     };
-    for row in &entrances {
+    for row in entrances {
         if has(row, "bans") {
             lines.insert("all bans and block lists are lifted".to_owned());
         }
@@ -146,7 +156,7 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
     // Docker has no rule for a service without tasks either, and adds it with the first task.
     let running =
         services.iter().filter(|it| has_ipvs && it.healthy > 0 && of_swarm.contains(&it.id));
-    let ports = ports_without_mesh(&entrances, &running.map(|it| &it.id).collect());
+    let ports = ports_without_mesh(entrances, &running.map(|it| &it.id).collect());
     let unchecked = (ports.len() > MAX_PORTS).then(|| {
         format!(
             "{} ports have no Swarm mesh rule, so more may close than are listed here",
@@ -414,6 +424,29 @@ mod tests {
                 format!("service right: 8080:80/tcp {opens}"),
                 format!("service typo: 6379:80/tcp {opens}"),
             ]
+        );
+    }
+
+    #[test]
+    fn a_removal_does_not_name_the_port_of_a_removed_service() {
+        let entrance = |(name, port): (&str, &str)| -> EntranceRow {
+            let row = json!({
+                "port": port, "family": "IPv4", "owner": format!("service {name}"), "service_id": name,
+                "carrier": "relay", "is_fallback": false, "hides_clients": false, "restrictions": [],
+            });
+            serde_json::from_value(row).unwrap()
+        };
+        let entrances = [("web", "*:80/tcp"), ("removed", "*:81/tcp")].map(entrance);
+        let web = json!({
+            "id": "web", "name": "web", "endpoint_mode": "vip", "vips": [], "ports": [], "ipv6": false,
+            "healthy": 1, "tasks": 1, "spec_version": 1, "problems": [],
+        });
+        let services: [ServiceRow; 1] = [serde_json::from_value(web).unwrap()];
+
+        let changes = node_changes(Some(&[]), &entrances, &services, true);
+        assert_eq!(
+            changes.lines,
+            ["service web: *:80/tcp closes, because only Portolan publishes it"]
         );
     }
 }
