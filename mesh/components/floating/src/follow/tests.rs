@@ -3,7 +3,10 @@ use portolan_model::{
     AddressPart, Attraction, Candidate, Catalog, Floating, Node, NodeState, Protocol,
     PublishedPort, Record, ServiceAddresses,
 };
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 use super::*;
 use TaskState::{Healthy, Starting, Unhealthy};
@@ -273,4 +276,22 @@ fn the_holder_says_why_the_address_has_not_followed() {
     world.services[0].is_scaled_to_zero = true;
     world.run(5, &[]);
     assert_eq!(world.reason(), None);
+}
+
+/// The holder publishes no delay for this reason. Each node derives it in its report.
+#[test]
+fn the_report_names_an_old_agent_that_keeps_the_address_from_following() {
+    let mut world = World::new();
+    // An agent of 0.7.
+    world.nodes[2].0.capabilities = Some((0..14).collect());
+    let delay = |node: u8| {
+        let mut cx = portolan_fixtures::context();
+        cx.snapshot = Arc::new(world.snapshot(&[("a1", node, Healthy), ("b1", node, Healthy)]));
+        let mut rows = crate::Report { cx: &cx }.addresses();
+        rows.remove(0).delay
+    };
+
+    let delayed = delay(2).unwrap();
+    assert_eq!((delayed.reason.as_str(), delayed.node.as_str()), ("old_agent", "n3"));
+    assert_eq!(delay(1), None);
 }
