@@ -18,7 +18,10 @@ use std::{
 
 use arc_swap::ArcSwap;
 use hickory_server::{
-    proto::op::{Query, ResponseCode},
+    proto::{
+        op::{Query, ResponseCode},
+        rr::Name,
+    },
     server::Request,
 };
 use portolan_model::{NodeId, Snapshot, shares::Shares};
@@ -47,6 +50,8 @@ const SYNC_WAIT: Duration = Duration::from_secs(1);
 const DRAIN_TIME: Duration = Duration::from_millis(50);
 /// How long it then waits for upstreams to answer the queries that it has forwarded.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The number of labels in `tasks.SERVICE.NETWORK`.
+const MAX_SERVICE_LABELS: usize = 3;
 
 /// The DNS server. It answers the tasks of each network on this node's gateway address there, and
 /// all local clients on an address of the node itself.
@@ -332,6 +337,36 @@ impl DnsServer {
     /// Returns the reply to a query that arrived at this door. Returns `None` for a client from
     /// outside.
     async fn reply(&self, door: &Door, request: &Request) -> Option<Reply> {
+        let doubtful = self.name_on_unknown_network(request).filter(|_| *door == Door::Node);
+        let mut reply = self.resolve_when_known(door, request).await?;
+
+        // A network begins with its first containers, so their names look like any other until the engine has reported them.
+        if let Some(name) = doubtful
+            && reply.metadata.response_code != ResponseCode::NoError
+        {
+            Box::pin(self.held.wait_for_name(request.src().ip(), name)).await;
+            if self.zones.load().may_have(name) {
+                reply = Box::pin(self.resolve_when_known(door, request)).await?;
+            }
+        }
+
+        let qtype = answer::question(request).map(Query::query_type);
+        self.counters.reply(qtype, reply.metadata.response_code);
+        Some(reply)
+    }
+
+    /// Returns a query's name if the client is no task, and the name is short enough for a service on a network that
+    /// this node does not know yet.
+    fn name_on_unknown_network<'a>(&self, request: &'a Request) -> Option<&'a Name> {
+        let name = answer::question(request)?.name();
+        let is_doubtful = name.iter().len() <= MAX_SERVICE_LABELS
+            && !self.clients.load().tasks.contains_key(&request.src().ip())
+            && !self.zones.load().may_have(name);
+        is_doubtful.then_some(name)
+    }
+
+    /// Like [`Self::resolve`], but first waits for new containers that may change the answer.
+    async fn resolve_when_known(&self, door: &Door, request: &Request) -> Option<Reply> {
         let client = request.src().ip();
         let may_change = *door == Door::Node && self.may_come_from_newcomer(request);
         let asked = may_change.then(Instant::now);
@@ -359,9 +394,6 @@ impl DnsServer {
                 reply = Box::pin(self.resolve(door, request)).await?;
             }
         }
-
-        let qtype = answer::question(request).map(Query::query_type);
-        self.counters.reply(qtype, reply.metadata.response_code);
         Some(reply)
     }
 

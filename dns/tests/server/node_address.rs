@@ -130,3 +130,32 @@ fn a_caller_that_compose_starts_before_its_database_gets_the_name() {
         running.stop().await;
     });
 }
+
+#[test]
+fn the_first_containers_of_a_network_find_each_other_at_once() {
+    let on_bridge = || NodeClients {
+        local: BTreeSet::from(["172.17.0.0/16".parse().unwrap()]),
+        ..NodeClients::default()
+    };
+    let mut empty = World::default();
+    empty.node();
+
+    Namespace::new("first").run(async || {
+        let running = start(&world_with_web(), &["172.17.0.2"]).await;
+        running.set(&empty);
+        running.server.set_node_clients(on_bridge());
+        eventually("the network is gone", || running.server.stats().listeners == 1).await;
+
+        let mut pending_queries = running.server.pending_queries();
+        let attach = async {
+            running.set(&world_with_web());
+            eventually("the network is back", || running.server.stats().listeners == 2).await;
+            let tasks = [("172.17.0.2".parse().unwrap(), ["prod".parse().unwrap()].into())].into();
+            running.server.set_node_clients(NodeClients { tasks, ..on_bridge() });
+        };
+        let release = timeout(Duration::from_secs(8), pending_queries.release_after(attach));
+        let (answer, _) = tokio::join!(dig("172.17.0.2", "+short web.prod +time=8"), release);
+        assert_eq!(answer, "10.255.77.100\n");
+        running.stop().await;
+    });
+}
