@@ -75,7 +75,9 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     let is_fast = way.entry < FAST_NODES && tasks.iter().all(|node| *node < FAST_NODES);
     // Only a relay, or a fast path that sees the client's SYN again, can try another task.
     let cannot_retry = attempt.kind == Kind::Datagram || way.is_local && is_fast;
-    let is_stale = faults.clone().any(|event| event.stops_agent(way.entry));
+    // A new agent can only notice a silent node once it knows the cluster.
+    let is_stale = faults.clone().any(|event| event.stops_agent(way.entry))
+        || during(events, attempt.began, at, CATCH_UP + NOTICE).any(|it| it.ends_agent(way.entry));
     // A new agent that hears no gossip waits for it some seconds, and is not ready meanwhile.
     let is_new = during(events, attempt.began, at, 2 * NOTICE).any(|it| it.ends_agent(way.entry));
     let allows = |event: &Event| {
