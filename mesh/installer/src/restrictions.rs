@@ -156,7 +156,8 @@ fn node_changes(
     // Docker has no rule for a service without tasks either, and adds it with the first task.
     let running =
         services.iter().filter(|it| has_ipvs && it.healthy > 0 && of_swarm.contains(&it.id));
-    let ports = ports_without_mesh(entrances, &running.map(|it| &it.id).collect());
+    let running_ids: BTreeSet<&String> = running.map(|it| &it.id).collect();
+    let ports = ports_without_mesh(entrances, &running_ids);
     let unchecked = (ports.len() > MAX_PORTS).then(|| {
         format!(
             "{} ports have no Swarm mesh rule, so more may close than are listed here",
