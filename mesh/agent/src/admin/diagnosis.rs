@@ -147,7 +147,6 @@ async fn service(
     }));
     for node in &mut explained.nodes {
         facts.add_host_ports(id, port, node);
-        facts.name_networks(id, node);
     }
     explained.nodes.extend(facts.unfiltered_nodes_of(id));
     callers::explain_service(shared, facts, id, &mut explained).await;

@@ -21,11 +21,6 @@ const SHORT_ID: usize = 12;
 /// The images by task.
 pub(super) type Images<'a> = HashMap<&'a str, &'a str>;
 
-/// Shortens a network's ID as Docker does. It stands in for a name that this node's engine does not know.
-pub(super) fn short_id(network: &str) -> String {
-    network.chars().take(SHORT_ID).collect()
-}
-
 impl Facts {
     /// Returns the row of the Docker engine, or `None` if the agent does not follow one.
     pub(super) fn docker(&self) -> Option<DockerRow> {
@@ -202,7 +197,8 @@ impl Facts {
         let networks = known.map_or(&[][..], |known| &known.observed.networks);
         view.service.docker_vips.iter().map(|vip| {
             let network = networks.iter().find(|network| network.id == vip.network);
-            (network.map_or_else(|| short_id(&vip.network), |network| network.name.clone()), vip.ip)
+            let short = vip.network.chars().take(SHORT_ID).collect();
+            (network.map_or(short, |network| network.name.clone()), vip.ip)
         })
     }
 

@@ -12,7 +12,7 @@ use portolan_model::{
 };
 use portolan_plane::PlaneKind;
 
-use super::{Facts, docker::short_id};
+use super::Facts;
 
 /// The number of similar names and ports that are suggested.
 const NEAR: usize = 5;
@@ -269,18 +269,6 @@ impl Facts {
         }));
     }
 
-    /// Replaces the IDs of Docker's networks in a node's rows with the names that this node knows. A worker's engine
-    /// knows only the networks of its own tasks.
-    pub(crate) fn name_networks(&self, id: &ServiceId, node: &mut NodeService) {
-        let Some(view) = self.cx.snapshot.services.get(id) else { return };
-        for ((name, _), vip) in self.docker_vips(view).zip(&view.service.docker_vips) {
-            let unnamed = Some(vip_reason(&short_id(&vip.network)));
-            for row in node.ports.iter_mut().filter(|row| row.plane_reason == unnamed) {
-                row.plane_reason = Some(vip_reason(&name));
-            }
-        }
-    }
-
     /// Returns a row for each virtual address that the service's name has on Docker's own networks.
     fn name_rows(&self, view: &ServiceView) -> Vec<PortRow> {
         let problem = match &self.components.forwarding.docker_vips {
@@ -299,7 +287,7 @@ impl Facts {
         let vips = self.docker_vips(view).zip(&view.service.docker_vips);
         let rows = vips.map(|((network, ip), vip)| PortRow {
             plane: if is_ours(vip) { PlaneKind::Ebpf.to_string() } else { DOCKERS.to_owned() },
-            plane_reason: Some(vip_reason(&network)),
+            plane_reason: Some(format!("virtual address on network {network}")),
             problem: problem.clone(),
             ..docker_row(view, format!("{ip}:*"), active)
         });
@@ -366,10 +354,6 @@ impl Facts {
         near.sort();
         near.into_iter().take(NEAR).map(|(_, port)| port).collect()
     }
-}
-
-fn vip_reason(network: &str) -> String {
-    format!("virtual address on network {network}")
 }
 
 /// Returns the row of an address at which Docker serves a service.

@@ -159,22 +159,6 @@ fn ports_and_names_that_docker_has_are_explained() {
 }
 
 #[test]
-fn a_manager_names_a_network_that_a_worker_knows_only_by_id() {
-    let id: ServiceId = "web".parse().unwrap();
-    let worker = named(Some(TaskState::Healthy));
-    let mut node = worker.node_service(&id, None, &PlanesStats::default());
-    assert_eq!(node.ports[0].plane_reason.as_deref(), Some("virtual address on network net"));
-
-    let mut facts = manager(named(Some(TaskState::Healthy)), &[], web(1, 1), None);
-    let known = facts.cx.docker.as_mut().unwrap().known.as_mut().unwrap();
-    let network = json!({"Id": "net", "Name": "back"});
-    Arc::make_mut(known).observed.networks.push(read(network).unwrap());
-
-    facts.name_networks(&id, &mut node);
-    assert_eq!(node.ports[0].plane_reason.as_deref(), Some("virtual address on network back"));
-}
-
-#[test]
 fn swarms_reason_for_a_missing_agent_is_quoted() {
     let agents = json!({"ID": "agents", "Spec": {"Name": SERVICE}});
     let mut facts = manager(testing::facts(), &[node(4)], agents, None);
