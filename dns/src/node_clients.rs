@@ -45,4 +45,11 @@ impl NodeClients {
         self.own.extend(address.map(IpAddr::V4));
         self
     }
+
+    /// Returns true for a container on a local bridge that is no known task.
+    pub(crate) fn is_plain_container(&self, client: IpAddr) -> bool {
+        !self.tasks.contains_key(&client)
+            && !self.own.contains(&client)
+            && self.local.iter().any(|subnet| subnet.contains(client))
+    }
 }

@@ -337,16 +337,19 @@ impl DnsServer {
     /// Returns the reply to a query that arrived at this door. Returns `None` for a client from
     /// outside.
     async fn reply(&self, door: &Door, request: &Request) -> Option<Reply> {
-        let doubtful = self.name_on_unknown_network(request).filter(|_| *door == Door::Node);
-        let mut reply = self.resolve_when_known(door, request).await?;
+        let (client, asked) = (request.src().ip(), Instant::now());
+        let retry_name = self.name_on_unknown_network(door, request);
+        let mut reply = self.resolve_when_known(door, request, asked).await?;
 
-        // A network begins with its first containers, so their names look like any other until the engine has reported them.
-        if let Some(name) = doubtful
+        // The agent learns of a network only when the engine reports its first container. Until then, names on that
+        // network are forwarded like any other.
+        if let Some(name) = retry_name
             && reply.metadata.response_code != ResponseCode::NoError
         {
-            Box::pin(self.held.wait_for_name(request.src().ip(), name)).await;
+            let is_task = || self.clients.load().tasks.contains_key(&client);
+            Box::pin(self.held.wait_for_task(client, asked, is_task)).await;
             if self.zones.load().may_have(name) {
-                reply = Box::pin(self.resolve_when_known(door, request)).await?;
+                reply = Box::pin(self.resolve_when_known(door, request, asked)).await?;
             }
         }
 
@@ -355,28 +358,33 @@ impl DnsServer {
         Some(reply)
     }
 
-    /// Returns a query's name if the client is no task, and the name is short enough for a service on a network that
-    /// this node does not know yet.
-    fn name_on_unknown_network<'a>(&self, request: &'a Request) -> Option<&'a Name> {
+    /// Returns a query's name if the client is a container but no known task, and the name is short enough for a service
+    /// on a network that this node does not know yet.
+    fn name_on_unknown_network<'a>(&self, door: &Door, request: &'a Request) -> Option<&'a Name> {
         let name = answer::question(request)?.name();
-        let is_doubtful = name.iter().len() <= MAX_SERVICE_LABELS
-            && !self.clients.load().tasks.contains_key(&request.src().ip())
+        let may_be_on_one = *door == Door::Node
+            && name.iter().len() <= MAX_SERVICE_LABELS
+            && self.clients.load().is_plain_container(request.src().ip())
             && !self.zones.load().may_have(name);
-        is_doubtful.then_some(name)
+        may_be_on_one.then_some(name)
     }
 
-    /// Like [`Self::resolve`], but first waits for new containers that may change the answer.
-    async fn resolve_when_known(&self, door: &Door, request: &Request) -> Option<Reply> {
+    /// Like [`Self::resolve`], but first waits for new containers that may change the answer. The query arrived at `asked`.
+    async fn resolve_when_known(
+        &self,
+        door: &Door,
+        request: &Request,
+        asked: Instant,
+    ) -> Option<Reply> {
         let client = request.src().ip();
         let may_change = *door == Door::Node && self.may_come_from_newcomer(request);
-        let asked = may_change.then(Instant::now);
         let is_task = may_change && self.clients.load().tasks.contains_key(&client);
         if may_change && !is_task {
-            Box::pin(self.held.wait(client)).await;
+            Box::pin(self.held.wait(client, asked)).await;
         }
         // Compose starts a project's containers in any order, so a caller may ask before its database runs.
-        let is_early = asked.filter(|_| self.is_early(request) == Some(true));
-        if let Some(asked) = is_early {
+        let is_early = may_change && self.is_early(request) == Some(true);
+        if is_early {
             let is_known = || self.is_early(request).is_none();
             Box::pin(self.held.wait_for_start(client, asked, is_known)).await;
         }
@@ -385,12 +393,13 @@ impl DnsServer {
         // A new container may share a known task's namespace and address. It waits only if the lookup fails, so that
         // the task's forwarded names are not delayed.
         if is_task
-            && is_early.is_none()
+            && !is_early
             && reply.metadata.response_code != ResponseCode::NoError
             && let Some(query) = answer::question(request)
         {
-            Box::pin(self.held.wait_for_name(client, query.name())).await;
-            if !self.may_come_from_newcomer(request) {
+            let is_known = || !self.may_come_from_newcomer(request);
+            Box::pin(self.held.wait_for_name(client, query.name(), asked, is_known)).await;
+            if is_known() {
                 reply = Box::pin(self.resolve(door, request)).await?;
             }
         }

@@ -159,3 +159,28 @@ fn the_first_containers_of_a_network_find_each_other_at_once() {
         running.stop().await;
     });
 }
+
+#[test]
+fn ordinary_failed_lookups_do_not_depend_on_the_engine() {
+    Namespace::new("misses").run(async || {
+        let running = start(&world_with_web(), &["172.17.0.1", "172.17.0.9"]).await;
+        running.server.set_node_clients(NodeClients {
+            own: BTreeSet::from(["172.17.0.1".parse().unwrap()]),
+            local: BTreeSet::from(["172.17.0.0/16".parse().unwrap()]),
+            ..NodeClients::default()
+        });
+        let mut pending_queries = running.server.pending_queries();
+        let release = timeout(Duration::from_secs(8), pending_queries.release_after(async {}));
+        let (_, released) = tokio::join!(dig("172.17.0.9", "first.lan +time=8"), release);
+        released.unwrap();
+
+        // From here on the engine is silent. The lookups fail because there is no upstream.
+        for client in [NODE, "127.0.0.1", "172.17.0.1", "172.17.0.9"] {
+            for name in ["db.lan", "example.com.lan"] {
+                let answer = dig(client, &format!("{name} +time=2")).await;
+                assert!(answer.contains("SERVFAIL"), "{client}, {name}: {answer}");
+            }
+        }
+        running.stop().await;
+    });
+}
