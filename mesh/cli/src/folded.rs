@@ -43,11 +43,15 @@ pub(crate) fn ports(nodes: &[NodeService], is_published: bool) -> String {
             [
                 port.frontend.clone(),
                 port.active.to_string(),
-                status::plane(port),
+                if status::is_served(port) {
+                    status::plane(port)
+                } else {
+                    status::NOT_SERVED.to_owned()
+                },
                 port.problem.clone().unwrap_or_default(),
             ]
         });
-        let plane = if node.is_silent { "unknown" } else { "not served" };
+        let plane = if node.is_silent { "unknown" } else { status::NOT_SERVED };
         let unserved =
             (is_published && node.ports.is_empty()).then(|| ["", "", plane, ""].map(str::to_owned));
         for row in rows.chain(unserved) {

@@ -141,7 +141,7 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
             port.service.clone(),
             port.active.to_string(),
             port.draining.to_string(),
-            server(port).to_owned(),
+            if is_served(port) { port.plane.clone() } else { NOT_SERVED.to_owned() },
             port.problem.clone().unwrap_or_default(),
         ]);
     }
@@ -152,9 +152,12 @@ fn ports(text: &mut String, ports: &[PortRow], paint: Paint) {
     plane_reasons(text, &shown);
 }
 
-/// Returns what serves a port. The agent names the relay even for a port that the relay could not open.
-fn server(port: &PortRow) -> &str {
-    if port.plane == "relay" && port.problem.is_some() { "nothing" } else { &port.plane }
+/// What the column `SERVED BY` says about a port that clients cannot reach.
+pub(crate) const NOT_SERVED: &str = "not served";
+
+/// Returns false if the relay fails to serve a port. The agent names the relay as its plane even then.
+pub(crate) fn is_served(port: &PortRow) -> bool {
+    port.plane != "relay" || port.problem.is_none()
 }
 
 /// Lists the reasons for the ports' planes, each once. In a cell, one of them would make all rows too wide for a terminal.
@@ -306,8 +309,8 @@ mod tests {
         );
         let header = lines.iter().position(|line| line.starts_with("PORT")).unwrap();
         assert!(lines[header + 1].starts_with("*:80/tcp"), "{screen}");
-        let served_by = |row: usize| lines[header + row].split_whitespace().nth(4);
-        assert_eq!([served_by(1), served_by(2)], [Some("nothing"), Some("relay")], "{screen}");
+        let is_served = |row: usize| !lines[header + row].contains(NOT_SERVED);
+        assert_eq!([is_served(1), is_served(2)], [false, true], "{screen}");
         assert!(lines.iter().all(|line| line.len() <= 80), "{screen}");
         assert_eq!(screen.matches("relay: PROXY protocol").count(), 1, "{screen}");
         assert!(screen.contains("over the ingress network\n  blog, shop\n"), "{screen}");
