@@ -71,7 +71,7 @@ remedies! {
     Reload = "restart the agent in place with `systemctl reload portolan` or SIGHUP",
         "restart the agent with `docker service update --force portolan_agent`";
     DropInheritedBans = "stop the agent, delete the tables portolan_bans and portolan_lists with `nft delete table inet NAME` if they exist, and start the agent",
-        "drain the node, delete the tables portolan_bans and portolan_lists with `nft delete table inet NAME` if they exist, and make the node active again";
+        "drain the node, which stops all its tasks; delete the tables portolan_bans and portolan_lists with `nft delete table inet NAME` if they exist; and make the node active again";
     StartDocker = "start Docker (`systemctl start docker`)",
         "start Docker";
     FilterDrainedNode = "start an agent there, or block these ports in its DOCKER-USER chain",

@@ -147,7 +147,7 @@ impl Status {
 
         if let Some(reason) = &self.lost {
             return Some(Problem::of_node(Code::RestrictionsLost, reason).remedy(format!(
-                "they return as soon as a member that has them answers, and a single node takes them from its kernel within a minute; {if_alone}"
+                "they return as soon as a member that has them answers, and a node without other members restores any that are still in nftables; {if_alone}"
             )));
         }
         let observed = "the previous agent banned clients that the stored bans and block lists do not include; they stay banned on this node for now";
