@@ -3,7 +3,6 @@
 
 use std::{
     collections::HashMap,
-    hash::Hash,
     net::IpAddr,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -20,11 +19,11 @@ use tokio::{
 const HOLD: Duration = Duration::from_secs(3);
 /// The maximum number of waiting queries. One client can have half of them.
 const MAX_HELD: usize = 256;
-/// How long a wait that did not help is not repeated, and how many such waits of each kind are remembered.
+/// How long a wait that did not help is not repeated, and how many such waits are remembered.
 const MISSING_TTL: Duration = Duration::from_secs(10);
 const MAX_MISSING: usize = 1024;
-/// How long failed lookups do not wait after a round has timed out, unless another round succeeds.
-const TIMEOUT_TTL: Duration = Duration::from_secs(60);
+/// How often a round that times out is repeated without a new query.
+const MAX_RETRIES: u8 = 20;
 
 /// The waiting queries. Each has a number.
 #[derive(Debug)]
@@ -32,20 +31,17 @@ pub(crate) struct Held {
     asked: watch::Sender<u64>,
     released: watch::Sender<Round>,
     places: Arc<Shares<IpAddr>>,
-    /// When each task's name was still missing after a wait.
-    missing_names: Missing<(IpAddr, Name)>,
-    /// When each container was still no task after a wait.
-    missing_tasks: Missing<IpAddr>,
+    /// When each client last waited for a name in vain.
+    missing: Mutex<HashMap<(IpAddr, Name), Instant>>,
 }
 
-type Missing<K> = Mutex<HashMap<K, Instant>>;
-
 /// An attempt of the agent to catch up with the engine.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Round {
     /// The number of the last query that it released.
     last: u64,
-    timed_out: Option<Instant>,
+    /// The number of rounds that may still follow without a new query. It is 0 unless this one timed out.
+    retries: u8,
 }
 
 /// The means to release waiting queries. Queries wait only while it exists.
@@ -57,8 +53,8 @@ pub struct PendingQueries {
 
 impl Held {
     pub(crate) fn new() -> Self {
-        let (asked, released, missing_names, missing_tasks) = Default::default();
-        Self { asked, released, places: Shares::new(MAX_HELD, 1), missing_names, missing_tasks }
+        let (asked, released) = Default::default();
+        Self { asked, released, places: Shares::new(MAX_HELD, 1), missing: Mutex::default() }
     }
 
     pub(crate) fn pending_queries(&self) -> PendingQueries {
@@ -88,40 +84,24 @@ impl Held {
         self.wait(client, asked).await;
     }
 
-    /// Like [`Self::wait`], after a known task's lookup has failed.
+    /// Like [`Self::wait`], after a lookup has failed. Most of those have nothing to do with new containers. So a client waits
+    /// for the same name only now and then, and not for an engine that hangs.
     pub(crate) async fn wait_for_name(
         &self,
         client: IpAddr,
-        name: &Name,
-        asked: Instant,
-        is_known: impl Fn() -> bool,
-    ) {
-        let key = (client, name.clone());
-        self.wait_after_failure(&self.missing_names, key, client, asked, is_known).await;
-    }
-
-    /// Like [`Self::wait`], after the lookup of a container that is no known task has failed.
-    pub(crate) async fn wait_for_task(
-        &self,
-        client: IpAddr,
-        asked: Instant,
-        is_task: impl Fn() -> bool,
-    ) {
-        self.wait_after_failure(&self.missing_tasks, client, client, asked, is_task).await;
-    }
-
-    /// Most failed lookups have nothing to do with new containers. So they wait only now and then, and not for an engine
-    /// that hangs.
-    async fn wait_after_failure<K: Hash + Eq>(
-        &self,
-        missing: &Missing<K>,
-        key: K,
-        client: IpAddr,
+        name: Name,
         asked: Instant,
         has_helped: impl Fn() -> bool,
     ) {
-        let missing = || missing.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.released.borrow().retries > 0 {
+            // This keeps the rounds going until the engine is back.
+            self.request_round();
+            return;
+        }
+
+        let missing = || self.missing.lock().unwrap_or_else(PoisonError::into_inner);
         let is_recent = |since: &Instant| since.elapsed() < MISSING_TTL;
+        let key = (client, name);
         {
             let mut missing = missing();
             if missing.get(&key).is_some_and(is_recent) {
@@ -133,13 +113,7 @@ impl Held {
             }
         }
 
-        let timed_out = self.released.borrow().timed_out;
-        if timed_out.is_some_and(|since| since.elapsed() < TIMEOUT_TTL) {
-            // This finds out whether the engine is back.
-            self.request_round();
-        } else {
-            self.wait(client, asked).await;
-        }
+        self.wait(client, asked).await;
         if !has_helped() {
             missing().insert(key, Instant::now());
         }
@@ -157,14 +131,20 @@ impl Held {
 }
 
 impl PendingQueries {
-    /// Waits for a query. Then runs `catch_up` for as long as queries may wait, and releases those that came before it began.
+    /// Waits for a query, unless the last round timed out. Then runs `catch_up` for as long as queries may wait, and releases
+    /// those that came before it began.
     pub async fn release_after(&mut self, catch_up: impl Future<Output = ()>) {
-        if self.asked.changed().await.is_err() {
+        let before = *self.released.borrow();
+        if before.retries == 0 && self.asked.changed().await.is_err() {
             return std::future::pending().await;
         }
         let last = *self.asked.borrow_and_update();
-        let timed_out = timeout(HOLD, catch_up).await.is_err().then(Instant::now);
-        self.released.send_replace(Round { last, timed_out });
+        let retries = match timeout(HOLD, catch_up).await {
+            Ok(()) => 0,
+            Err(_) if last > before.last => MAX_RETRIES,
+            Err(_) => before.retries.saturating_sub(1),
+        };
+        self.released.send_replace(Round { last, retries });
     }
 }
 
@@ -203,27 +183,20 @@ mod tests {
         assert!(late.now_or_never().is_some());
     }
 
-    #[tokio::test]
-    async fn a_task_does_not_wait_again_for_a_missing_name() {
-        let held = Held::new();
-        let mut pending_queries = held.pending_queries();
-        let [db, cache] = ["db.", "cache."].map(|name| name.parse::<Name>().unwrap());
-        let wait = |name| held.wait_for_name(CLIENT, name, Instant::now(), || false);
-        tokio::join!(wait(&db), pending_queries.release_after(async {}));
-
-        assert!(wait(&db).now_or_never().is_some());
-        assert!(wait(&cache).now_or_never().is_none());
+    fn name(text: &str) -> Name {
+        text.parse().unwrap()
     }
 
     #[tokio::test]
-    async fn a_container_waits_again_only_if_its_address_had_become_a_tasks() {
-        for is_task in [false, true] {
+    async fn a_client_does_not_wait_again_for_a_name_unless_that_helped() {
+        for has_helped in [false, true] {
             let held = Held::new();
             let mut pending_queries = held.pending_queries();
-            let wait = || held.wait_for_task(CLIENT, Instant::now(), || is_task);
-            tokio::join!(wait(), pending_queries.release_after(async {}));
+            let wait = |text| held.wait_for_name(CLIENT, name(text), Instant::now(), || has_helped);
+            tokio::join!(wait("db."), pending_queries.release_after(async {}));
 
-            assert_eq!(wait().now_or_never().is_none(), is_task);
+            assert_eq!(wait("db.").now_or_never().is_none(), has_helped);
+            assert!(wait("cache.").now_or_never().is_none());
         }
     }
 
@@ -231,25 +204,33 @@ mod tests {
     async fn failed_lookups_do_not_wait_while_the_engine_hangs() {
         let held = Held::new();
         let mut pending_queries = held.pending_queries();
-        let wait = |host| held.wait_for_task([172, 17, 0, host].into(), Instant::now(), || false);
-        tokio::join!(wait(2), pending_queries.release_after(std::future::pending()));
-        assert!(wait(3).now_or_never().is_some());
+        let wait = |text| held.wait_for_name(CLIENT, name(text), Instant::now(), || false);
+        tokio::join!(wait("a."), pending_queries.release_after(std::future::pending()));
 
-        let asked_again = pending_queries.release_after(async {}).now_or_never();
-        assert!(asked_again.is_some());
-        assert!(wait(4).now_or_never().is_none());
+        assert!(wait("b.").now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn failed_lookups_wait_again_once_the_engine_is_back() {
+        let held = Held::new();
+        let mut pending_queries = held.pending_queries();
+        let wait = |text| held.wait_for_name(CLIENT, name(text), Instant::now(), || false);
+        tokio::join!(wait("a."), pending_queries.release_after(std::future::pending()));
+
+        assert!(pending_queries.release_after(async {}).now_or_never().is_some());
+        assert!(pending_queries.release_after(async {}).now_or_never().is_none());
+        assert!(wait("b.").now_or_never().is_none());
     }
 
     #[tokio::test]
     async fn all_waits_of_a_query_share_one_deadline() {
         let held = Held::new();
         let _silent = held.pending_queries();
-        let (asked, name) = (Instant::now() - HOLD, "db.".parse::<Name>().unwrap());
+        let asked = Instant::now() - HOLD;
         let waits = async {
             held.wait(CLIENT, asked).await;
             held.wait_for_start(CLIENT, asked, || false).await;
-            held.wait_for_name(CLIENT, &name, asked, || false).await;
-            held.wait_for_task(CLIENT, asked, || false).await;
+            held.wait_for_name(CLIENT, name("db."), asked, || false).await;
         };
         timeout(HOLD - Duration::from_millis(100), waits).await.unwrap();
     }

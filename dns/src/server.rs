@@ -347,7 +347,8 @@ impl DnsServer {
             && reply.metadata.response_code != ResponseCode::NoError
         {
             let is_task = || self.clients.load().tasks.contains_key(&client);
-            Box::pin(self.held.wait_for_task(client, asked, is_task)).await;
+            // The last label would be the network, so all names of a search domain share one wait.
+            Box::pin(self.held.wait_for_name(client, name.trim_to(1), asked, is_task)).await;
             if self.zones.load().may_have(name) {
                 reply = Box::pin(self.resolve_when_known(door, request, asked)).await?;
             }
@@ -398,7 +399,7 @@ impl DnsServer {
             && let Some(query) = answer::question(request)
         {
             let is_known = || !self.may_come_from_newcomer(request);
-            Box::pin(self.held.wait_for_name(client, query.name(), asked, is_known)).await;
+            Box::pin(self.held.wait_for_name(client, query.name().clone(), asked, is_known)).await;
             if is_known() {
                 reply = Box::pin(self.resolve(door, request)).await?;
             }
