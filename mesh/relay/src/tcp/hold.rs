@@ -22,7 +22,10 @@ use crate::{
 /// port, so most refusals there are meant.
 const PUBLISHED_NEWS_TIMEOUT: Duration = Duration::from_secs(3);
 const VIP_NEWS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval between two attempts within that time.
+/// The time for which a held client is tried again at the end of the hold. The new task may be slow to answer, and one failed
+/// attempt would reset all held clients at once.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval between two attempts within those times.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between two held clients at the end of a hold. All at once would overflow the task's backlog.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(1);
@@ -43,21 +46,26 @@ pub(super) async fn until_connected(
     (client, peer): (&Stream, IpAddr),
     port: u16,
 ) -> Result<Connected, Refusal> {
-    let begun = Instant::now();
     let news_timeout =
         if served.frontend.is_published() { PUBLISHED_NEWS_TIMEOUT } else { VIP_NEWS_TIMEOUT };
     let mut waiting = None;
     let mut turn = None;
+    let mut retries_end = Instant::now() + news_timeout;
     loop {
         // This comes before the route is read, so that no update is missed.
         let mut updated = pin!(served.updated.notified());
         let hold = served.route().spec.policy.hold_at(port);
         let mut pause = left(hold);
         if waiting.is_some() && hold == Hold::Armed {
-            pause = turn.get_or_insert_with(|| next_turn(served)).duration_since(Instant::now());
+            let turn = *turn.get_or_insert_with(|| next_turn(served));
+            pause = turn.duration_since(Instant::now());
+            retries_end = turn + RELEASE_TIMEOUT;
+        } else {
+            // The new task may be lost too, which begins another hold.
+            turn = None;
         }
         if pause.is_zero() {
-            let may_retry = hold == Hold::Armed && begun.elapsed() < news_timeout;
+            let may_retry = hold == Hold::Armed && Instant::now() < retries_end;
             match to_backend(engine, served, peer, port, || client.local_addr().ok(), may_retry)
                 .await
             {

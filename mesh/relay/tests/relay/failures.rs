@@ -1,17 +1,18 @@
 //! Tests of backends that do not answer.
 
 use std::{
+    io::{ErrorKind, Read},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use portolan_model::Protocol;
-use portolan_plane::{DataPlane, Op, Plan};
+use portolan_plane::{DataPlane, FrontendSpec, Hold, Op, Plan};
 use portolan_relay::RelayConfig;
 use socket2::{Domain, Socket, Type};
 
-use crate::support::{Rig, ask, at, closed, is_reset, named, spec};
+use crate::support::{Rig, ask, at, closed, connect, is_reset, named, spec, until};
 
 /// A listener with a full queue. It drops all packets, like a node without a network.
 struct BlackHole {
@@ -88,7 +89,7 @@ fn a_quarantined_backend_that_is_back_gets_flows_again() {
     let deadline = Instant::now() + Duration::from_secs(5);
     while rig.stats().backends[0].2.flows == 0 {
         assert!(Instant::now() < deadline, "it gets no flows");
-        let stream = crate::support::connect(at(&spec));
+        let stream = connect(at(&spec));
         stream.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
         // This backend accepts connections but sends nothing.
         let _ = std::io::read_to_string(stream);
@@ -154,4 +155,41 @@ fn if_not_all_ports_fit_small_services_are_served_first() {
     let left = Op::Upsert(Arc::new(spec(Protocol::Tcp, &[])));
     assert!(rig.relay.apply(&plan(left.clone())).is_empty());
     assert!(rig.relay.apply(&plan(left)).is_empty(), "it is served already");
+}
+
+/// Holds a client for longer than any client is tried again, and ends the hold with a task that fails.
+fn release_to(task: SocketAddr) -> (Rig, FrontendSpec, TcpStream) {
+    let mut rig = Rig::new();
+    let mut spec = spec(Protocol::Tcp, &[task]);
+    spec.policy.hold = Hold::Until(u64::MAX);
+    rig.serve(&spec);
+    let mut client = connect(at(&spec));
+    client.set_read_timeout(Some(Duration::from_secs(6))).unwrap();
+    assert_eq!(client.read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);
+    client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+
+    spec.policy.hold = Hold::Armed;
+    rig.serve(&spec);
+    until("an attempt has failed", || rig.stats().backends[0].2.connect_failures > 0);
+    (rig, spec, client)
+}
+
+#[test]
+fn a_held_client_outlasts_a_failed_attempt_at_its_release() {
+    let hole = BlackHole::new([127, 0, 0, 77]);
+    for task in [closed(), hole.address] {
+        let (mut rig, mut served, mut client) = release_to(task);
+        served.backends = spec(Protocol::Tcp, &[named("a")]).backends;
+        rig.serve(&served);
+
+        let mut answer = String::new();
+        client.read_to_string(&mut answer).unwrap();
+        assert_eq!(answer, "a");
+    }
+}
+
+#[test]
+fn a_held_client_is_reset_if_the_new_task_keeps_failing() {
+    let (_rig, _, mut client) = release_to(closed());
+    assert!(is_reset(&client.read(&mut [0])));
 }
