@@ -23,6 +23,8 @@ use crate::{
     spec::{SERVICE, STACK, VOLUME},
 };
 
+/// The label in which Swarm names a container's service.
+const SERVICE_LABEL: &str = "com.docker.swarm.service.name";
 /// The time that Docker has to stop an agent, or to remove its container.
 const REMOVAL_TIMEOUT: Duration = Duration::from_mins(1);
 /// The interval of the questions whether the node has left its Swarm.
@@ -101,22 +103,24 @@ async fn cleanup_containers(engine: &Control, own: &str) -> Result<(Vec<Value>, 
     Ok(all.into_iter().partition(|container| text(container, "/Command").ends_with(own)))
 }
 
-/// Removes the stopped containers of earlier jobs. Docker 20.10 keeps them when a job is removed (moby/moby#42789).
+/// Removes the containers of earlier jobs. Docker 20.10 keeps them when a job is removed, even if they run (moby/moby#42789).
 async fn remove_job_containers(engine: &Control) -> Result<()> {
-    let is_of_job = |container: &&Value| {
-        let service = text(container, "/Labels/com.docker.swarm.service.name");
-        let step = service.strip_prefix(&format!("{STACK}_"));
-        step.is_some_and(|step| {
-            text(container, "/Command").contains(&format!(" swarm node {step}"))
-        })
-    };
-    for status in ["exited", "created", "dead"] {
-        let containers: Vec<Value> = engine.list("/containers/json", ("status", status)).await?;
-        for container in containers.iter().filter(is_of_job) {
-            remove_with_retries(engine, &format!("/containers/{}", text(container, "/Id"))).await?;
-        }
+    let containers: Vec<Value> =
+        engine.list("/containers/json?all=true", ("label", SERVICE_LABEL)).await?;
+    for container in containers.iter().filter(|container| is_of_earlier_job(container)) {
+        let path = format!("/containers/{}?force=1", text(container, "/Id"));
+        remove_with_retries(engine, &path).await?;
     }
     Ok(())
+}
+
+fn is_of_earlier_job(container: &Value) -> bool {
+    let service = text(container, &format!("/Labels/{SERVICE_LABEL}"));
+    service.strip_prefix(&format!("{STACK}_")).is_some_and(|step| {
+        // This process may be the running step `clean`.
+        let may_be_own = step == "clean" && text(container, "/State") == "running";
+        !may_be_own && text(container, "/Command").contains(&format!(" swarm node {step}"))
+    })
 }
 
 /// Waits for the end of an agent's task. Returns true once the node has left its Swarm, and false if another agent starts first.
@@ -156,7 +160,7 @@ pub(super) async fn leaves_swarm(engine: &Control, socket: &Path, last_agent: &s
 
 /// Returns the ids of the service's tasks that run on this node.
 pub(super) async fn agents(engine: &Control) -> Result<Vec<String>> {
-    let label = format!("com.docker.swarm.service.name={SERVICE}");
+    let label = format!("{SERVICE_LABEL}={SERVICE}");
     let containers: Vec<Value> = engine.list("/containers/json", ("label", &label)).await?;
     Ok(containers
         .iter()

@@ -123,6 +123,22 @@ fn each_obstacle_is_named_with_its_remedy() -> Result<()> {
 }
 
 #[test]
+fn a_failed_installation_is_removed_whole() -> Result<()> {
+    let cluster = machines("pl-fail")?;
+    let engines @ [manager, worker] = [cluster.engine(0)?, cluster.engine(1)?];
+    let tar = installation::pack(manager)?;
+    engines.iter().try_for_each(|engine| installation::load(engine, &tar).map(drop))?;
+
+    // This node's agent ends at once, so the job that waits for it keeps running.
+    let mut squatter = worker.command(cluster.program(1)?);
+    let _squatter = worker.spawn(squatter.args(["whoami", "--http", "7948"]))?.listening(7948)?;
+    refused(manager, INSTALL)?;
+
+    sh(manager, "$PORTOLAN swarm uninstall")?;
+    engines.into_iter().try_for_each(installation::is_clean)
+}
+
+#[test]
 fn an_installation_by_hand_is_upgraded_from_a_private_registry() -> Result<()> {
     let cluster = machines("pl-hand")?;
     let engines @ [manager, worker] = [cluster.engine(0)?, cluster.engine(1)?];
