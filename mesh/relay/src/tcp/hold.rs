@@ -49,7 +49,7 @@ pub(super) async fn until_connected(
     let news_timeout =
         if served.frontend.is_published() { PUBLISHED_NEWS_TIMEOUT } else { VIP_NEWS_TIMEOUT };
     let mut waiting = None;
-    let mut turn = None;
+    let (mut turn, mut first_release) = (None, None);
     let mut retries_end = Instant::now() + news_timeout;
     loop {
         // This comes before the route is read, so that no update is missed.
@@ -59,10 +59,8 @@ pub(super) async fn until_connected(
         if waiting.is_some() && hold == Hold::Armed {
             let turn = *turn.get_or_insert_with(|| next_turn(served));
             pause = turn.duration_since(Instant::now());
-            retries_end = turn + RELEASE_TIMEOUT;
-        } else {
-            // The new task may be lost too, which begins another hold.
-            turn = None;
+            // Only the first release counts, or a task that keeps crashing would hold the client for ever.
+            retries_end = *first_release.get_or_insert(turn) + RELEASE_TIMEOUT;
         }
         if pause.is_zero() {
             let may_retry = hold == Hold::Armed && Instant::now() < retries_end;
@@ -76,7 +74,7 @@ pub(super) async fn until_connected(
                     if may_retry || !left(served.route().spec.policy.hold_at(port)).is_zero() => {}
                 result => return result,
             }
-            pause = RETRY_INTERVAL;
+            (pause, turn) = (RETRY_INTERVAL, None);
         } else {
             waiting.get_or_insert_with(|| Waiting::new(&engine.flows, served, peer));
         }

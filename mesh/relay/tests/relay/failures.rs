@@ -189,7 +189,16 @@ fn a_held_client_outlasts_a_failed_attempt_at_its_release() {
 }
 
 #[test]
-fn a_held_client_is_reset_if_the_new_task_keeps_failing() {
-    let (_rig, _, mut client) = release_to(closed());
-    assert!(is_reset(&client.read(&mut [0])));
+fn a_held_client_is_reset_if_the_new_tasks_keep_failing() {
+    for is_crash_loop in [false, true] {
+        let (mut rig, mut spec, mut client) = release_to(closed());
+        client.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        let holds = [if is_crash_loop { Hold::Until(u64::MAX) } else { Hold::Armed }, Hold::Armed];
+        let is_ended = holds.into_iter().cycle().take(100).any(|hold| {
+            spec.policy.hold = hold;
+            rig.serve(&spec);
+            is_reset(&client.read(&mut [0]))
+        });
+        assert!(is_ended, "in a crash loop: {is_crash_loop}");
+    }
 }
