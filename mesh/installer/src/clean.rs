@@ -47,8 +47,9 @@ pub(super) fn node(
     let rest = [
         rules,
         remove_files(config),
-        runtime.block_on(remove_with_retries(engine, &format!("/volumes/{VOLUME}"))),
+        // Removing the volume can take a minute, in which a new installation may start its jobs.
         runtime.block_on(remove_job_containers(engine)),
+        runtime.block_on(remove_with_retries(engine, &format!("/volumes/{VOLUME}"))),
     ];
     errors.extend(rest.into_iter().filter_map(|done| Some(format!("{:#}", done.err()?))));
     ensure!(errors.is_empty(), "{}", errors.join("; "));
