@@ -232,7 +232,7 @@ mod tests {
             held.wait_for_start(CLIENT, asked, || false).await;
             held.wait_for_name(CLIENT, name("db."), asked, || false).await;
         };
-        timeout(HOLD - Duration::from_millis(100), waits).await.unwrap();
+        timeout(HOLD.saturating_sub(Duration::from_millis(100)), waits).await.unwrap();
     }
 
     #[tokio::test]
