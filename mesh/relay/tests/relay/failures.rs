@@ -194,11 +194,16 @@ fn a_held_client_is_reset_if_the_new_tasks_keep_failing() {
         let (mut rig, mut spec, mut client) = release_to(closed());
         client.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
         let holds = [if is_crash_loop { Hold::Until(u64::MAX) } else { Hold::Armed }, Hold::Armed];
-        let is_ended = holds.into_iter().cycle().take(100).any(|hold| {
+        let end = holds.into_iter().cycle().take(100).find_map(|hold| {
             spec.policy.hold = hold;
             rig.serve(&spec);
-            is_reset(&client.read(&mut [0]))
+            let read = client.read(&mut [0]);
+            (!matches!(&read, Err(error) if error.kind() == ErrorKind::WouldBlock)).then_some(read)
         });
-        assert!(is_ended, "in a crash loop: {is_crash_loop}");
+        let stats = rig.stats();
+        assert!(
+            end.as_ref().is_some_and(is_reset),
+            "crash loop: {is_crash_loop}, {end:?}, {stats:?}"
+        );
     }
 }

@@ -13,6 +13,7 @@ use std::{
 use portolan_model::Protocol;
 use portolan_plane::{DataPlane, Failure, FrontendSpec, FrontendStats, Op, Plan, contract};
 use portolan_relay::{Handover, Relay, RelayConfig};
+use socket2::{Domain, Socket, Type};
 use tokio::runtime::Runtime;
 
 /// A relay and its runtime.
@@ -152,9 +153,13 @@ pub(crate) fn echo() -> SocketAddr {
     })
 }
 
-/// Returns an address on which nothing listens.
+/// Returns an address on which nothing listens until the caller binds it.
 pub(crate) fn closed() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+    socket.set_reuse_address(true).unwrap();
+    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()).unwrap();
+    // The socket stays bound, or the kernel could give its port to the server of another test.
+    Box::leak(Box::new(socket)).local_addr().unwrap().as_socket().unwrap()
 }
 
 /// Connects with timeouts, so that a test cannot hang.
