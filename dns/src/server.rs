@@ -347,7 +347,8 @@ impl DnsServer {
             && reply.metadata.response_code != ResponseCode::NoError
         {
             let is_task = || self.clients.load().tasks.contains_key(&client);
-            // Misses are remembered by the last label, which may be a new network's name. So a search domain costs one wait.
+            // Misses are remembered by the last label, which may be a new network's name. So a client waits once for all
+            // names under one search domain.
             Box::pin(self.held.wait_for_name(client, name.trim_to(1), asked, is_task)).await;
             if self.zones.load().may_have(name) {
                 reply = Box::pin(self.resolve_when_known(door, request, asked)).await?;

@@ -47,7 +47,7 @@ pub(super) fn node(
     let rest = [
         rules,
         remove_files(config),
-        // Removing the volume can take a minute, in which a new installation may start its jobs.
+        // This comes before the volume, whose removal can take a minute. By then a new installation may run its jobs.
         runtime.block_on(remove_job_containers(engine)),
         runtime.block_on(remove_with_retries(engine, &format!("/volumes/{VOLUME}"))),
     ];

@@ -25,7 +25,7 @@ const VIP_NEWS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time for which a held client is tried again at the end of the hold. The new task may be slow to answer, and one failed
 /// attempt would reset all held clients at once.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval between two attempts within those times.
+/// The interval between two attempts for one client.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between two held clients at the end of a hold. All at once would overflow the task's backlog.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(1);
@@ -59,7 +59,7 @@ pub(super) async fn until_connected(
         if waiting.is_some() && hold == Hold::Armed {
             let turn = *turn.get_or_insert_with(|| next_turn(served));
             pause = turn.duration_since(Instant::now());
-            // Only the first release counts, or a task that keeps crashing would hold the client for ever.
+            // Only the first release counts, so that a task that keeps crashing does not renew the time.
             retries_end = *first_release.get_or_insert(turn) + RELEASE_TIMEOUT;
         }
         if pause.is_zero() {
