@@ -133,6 +133,8 @@ fn a_failed_installation_is_removed_whole() -> Result<()> {
     let mut squatter = worker.command(cluster.program(1)?);
     let _squatter = worker.spawn(squatter.args(["whoami", "--http", "7948"]))?.listening(7948)?;
     refused(manager, INSTALL)?;
+    let jobs = sh(worker, "docker ps -q -f label=com.docker.swarm.service.name=portolan_report")?;
+    ensure!(!jobs.trim().is_empty(), "the failed installation has left no running job");
 
     sh(manager, "$PORTOLAN swarm uninstall")?;
     engines.into_iter().try_for_each(installation::is_clean)
