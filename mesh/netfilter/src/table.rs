@@ -76,6 +76,12 @@ impl Table {
         self.0.is_in_force()
     }
 
+    /// Returns true if another program is known to have changed the tables, and they are not restored yet. Waits for a
+    /// restoration that has begun.
+    pub fn is_damaged(&self) -> bool {
+        self.0.is_damaged()
+    }
+
     /// Returns the reason why the keeper cannot check or restore the tables. Does not block.
     pub fn failure(&self) -> Option<String> {
         self.0.failure()

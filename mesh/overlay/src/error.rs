@@ -172,6 +172,8 @@ impl fmt::Display for Failure {
 pub enum Subject {
     /// All networks.
     All,
+    /// An update of the packet filter. The networks keep working with its earlier rules.
+    Filter,
     /// One network.
     Network(NetworkName),
     /// The tunnel of encryption.
@@ -193,6 +195,7 @@ impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::All => "overlay",
+            Self::Filter => "packet filter",
             Self::Network(name) => name.as_str(),
             Self::Encryption => "encryption",
             Self::Part(part) => part,

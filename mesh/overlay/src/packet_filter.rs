@@ -148,7 +148,7 @@ impl PacketFilter {
     }
 
     fn program(&mut self, rules: Rules, complete: bool) -> Result<(), OverlayError> {
-        let was_complete = self.applied.as_ref().is_some_and(|(_, whole)| *whole);
+        let was_complete = self.was_complete();
         let patch = match &self.applied {
             Some((applied, _)) if *applied == rules && (was_complete || !complete) => return Ok(()),
             Some((applied, _)) if !complete => {
@@ -176,6 +176,15 @@ impl PacketFilter {
     /// Returns true if the filter was programmed at least once. Without it, nothing keeps the networks apart.
     pub(crate) fn is_in_force(&self) -> bool {
         self.applied.is_some()
+    }
+
+    /// Returns true if the kernel still has a complete set of rules after a failed update.
+    pub(crate) fn has_earlier_rules(&self) -> bool {
+        self.was_complete() && self.table.exists() && !self.table.is_damaged()
+    }
+
+    fn was_complete(&self) -> bool {
+        self.applied.as_ref().is_some_and(|(_, is_complete)| *is_complete)
     }
 
     /// Adds the networks of `rules`. If nothing was programmed yet, also the other rules.

@@ -104,8 +104,8 @@ pub struct OverlayFailure {
 impl OverlayFailure {
     pub(crate) fn problem(&self) -> Problem {
         let observed = match &self.subject {
-            // The problem's subject already names the whole overlay.
-            Subject::All => self.reason.clone(),
+            // The problem's subject already names the whole overlay, and the reason names the filter.
+            Subject::All | Subject::Filter => self.reason.clone(),
             part => format!("{part}: {}", self.reason),
         };
         Problem::new(Code::OverlayFailed, "overlay", observed)
@@ -437,7 +437,8 @@ impl Worker {
                 }
             };
             status.no_stamps = self.stamps.follow(snapshot, &mut self.overlay, &self.guarded).err();
-            if flaw.is_none() && failures.iter().all(|failure| failure.subject != Subject::All) {
+            let needed = [Subject::All, Subject::Filter];
+            if flaw.is_none() && failures.iter().all(|failure| !needed.contains(&failure.subject)) {
                 status.applied = setting;
                 if key.is_some() && failures.iter().all(|it| it.subject != Subject::DOCKER) {
                     status.docker_applied = snapshot.own_docker_part().phase;

@@ -112,6 +112,10 @@ impl Owner {
         matches!(&*lock(&self.state), State::Written(last) if last.damage != Some(Damage::Unfinished) && last.desired.tables() == tables)
     }
 
+    pub(super) fn is_damaged(&self) -> bool {
+        matches!(&*lock(&self.state), State::Written(last) if !matches!(last.damage, None | Some(Damage::Unfinished)))
+    }
+
     pub(super) fn is_in_force(&self) -> Result<bool, Error> {
         let found = self.with_state(|state| match state {
             State::Written(written) => {

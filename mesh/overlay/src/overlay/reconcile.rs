@@ -80,7 +80,9 @@ impl Overlay {
         let filtered = self.filter.apply(rules, snapshot.synced);
         let may_remove_routes = snapshot.synced && filtered.is_ok();
         if let Err(error) = filtered {
-            failures.push(Subject::All.failed(error));
+            let subject =
+                if self.filter.has_earlier_rules() { Subject::Filter } else { Subject::All };
+            failures.push(subject.failed(error));
             if !self.filter.is_in_force() {
                 return failures;
             }
