@@ -23,7 +23,7 @@ const ATTACH_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// before the engine reports that, under load by seconds.
 const FAILURES_UNTIL_WARNING: u32 = 10;
 
-/// The attached tasks with their places and endpoints. `None` marks what is left of a task that has been removed.
+/// The attached tasks with their places and endpoints. `None` marks what is left of a removed task or a failed change.
 type Attached = BTreeMap<TaskId, Option<(TaskLocator, Vec<AttachEndpoint>)>>;
 
 /// The attachments that exist, and the work on them.
@@ -104,8 +104,9 @@ impl Runner {
         let removed = inherited.extract_if(.., |id| !self.node.state().tasks.contains_key(id));
         attached.extend(removed.map(|id| (id, None)));
         for (id, place) in &wanted {
-            let is_there =
-                self.attachments.attached.get(id).is_some_and(|had| had.as_ref() == Some(place));
+            // A failed change may have been made in part, so the way back to the last attachment takes work too.
+            let is_there = !self.attachments.incomplete.contains_key(id)
+                && self.attachments.attached.get(id).is_some_and(|had| had.as_ref() == Some(place));
             // Attached without its primary's ports, a canary's task would lose its IPv6 address and its rules for UDP replies.
             let stays =
                 is_there || self.attachments.inherited.contains(id) && self.node.awaits_primary(id);
@@ -237,7 +238,9 @@ impl Runner {
                 Err(error)
             }
             Done::Attached(_, Err(error)) => {
-                self.attachments.attached.remove(&id);
+                // The links of an earlier attachment stay, and must go with the task.
+                self.attachments.attached.entry(id.clone()).and_modify(|had| *had = None);
+                self.attachments.incomplete.remove(&id);
                 self.attachments.failed.insert(id.clone());
                 let pending = AttachState::Pending(error.clone());
                 let news = self.node.set_attached(&id, pending);
@@ -249,6 +252,7 @@ impl Runner {
             }
             Done::Detached(Ok(())) => {
                 self.attachments.attached.remove(&id);
+                self.attachments.incomplete.remove(&id);
                 Ok(())
             }
             Done::Detached(Err(error)) => {
