@@ -122,7 +122,7 @@ impl Gate {
         }
         let (Some(links), Some(plane)) = (&node.gate, planes.fast_path()) else {
             // The rules must not lead to links that are gone.
-            if self.applied.is_some() {
+            if self.applied.is_some() || self.problem.is_some() {
                 self.close(Some(node));
             }
             return BTreeSet::new();
@@ -159,6 +159,7 @@ impl Gate {
         }
         let was_open = *self.is_open.get_or_insert_with(|| self.table.exists());
         if !was_open && frontends.is_empty() {
+            self.problem = None;
             return frontends;
         }
         let (stay, gone): (BTreeSet<Frontend>, _) = std::mem::take(&mut self.udp)
@@ -279,12 +280,16 @@ impl Gate {
 
     /// Removes the rules, because the node has no fast path or no gate. Does nothing if they are known to be gone.
     pub(crate) fn close(&mut self, node: Option<&NodeNetwork>) {
-        let Some(node) = node.filter(|_| self.is_open != Some(false)) else { return };
+        let Some(node) = node else { return };
+        if self.is_open == Some(false) {
+            self.problem = None;
+            return;
+        }
         self.problem = self.table.remove().err().map(|error| error.to_string());
         if let Some(links) = &node.gate {
             forget(&links.ranges, |_| true);
         }
-        (self.applied, self.is_open) = (None, Some(false));
+        (self.applied, self.is_open) = (None, self.problem.is_none().then_some(false));
     }
 
     /// Returns the reason why the gate does not work.
@@ -304,6 +309,8 @@ impl Gate {
         }
         if let Err(error) = self.table.replace(rules.tables()) {
             self.is_outdated = self.is_open == Some(true);
+            // An `nft` that was killed may have created the table.
+            self.is_open.take_if(|is_open| !*is_open);
             // Screening needs more modules, and the other clients must not depend on them.
             rules.without_screening().map(|rest| self.apply(rest)).transpose()?;
             return Err(match error {
