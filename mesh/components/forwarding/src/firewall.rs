@@ -162,6 +162,11 @@ impl Watcher {
         if self.user_chain_error.is_none() { via_docker_user } else { BTreeSet::new() }
     }
 
+    /// Returns true if the last [`Self::enforce`] has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.user_chain_error.is_some()
+    }
+
     /// Returns the reasons why some rules are not obeyed.
     pub(crate) fn problems(&self) -> Vec<String> {
         let user_chain = self.user_chain_error.as_ref().map(|error| {

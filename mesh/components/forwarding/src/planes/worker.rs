@@ -33,6 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Checks and sweeps that are due within this time happen together, so that an idle agent wakes up less often.
 const COALESCING_WINDOW: Duration = Duration::from_millis(250);
+/// The wait after `iptables` has failed. An attempt may block the planes for 5 s, while another program holds its lock.
+const USER_CHAIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The work that the frontends need. Each kind includes the ones before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -306,6 +308,8 @@ impl Worker {
         self.cut_off_relayed();
         let has_filter = self.firewall.lead_to(self.planes.relay(), self.node_network().as_ref());
         self.planes.relay_mut().free_ports(has_filter);
+        let for_chain = self.firewall.has_failed().then_some(USER_CHAIN_RETRY_DELAY);
+        let retry_after = retry_after.into_iter().chain(for_chain).min();
         self.deadlines.retry = retry_after.map(|wait| Instant::now() + wait);
     }
 
