@@ -3,6 +3,7 @@
 mod boot;
 mod crashes;
 mod degraded_nodes;
+mod failing_nft;
 mod reloads;
 mod restarts;
 mod silent_nodes;

@@ -1,0 +1,126 @@
+//! An `nft` or `iptables` that stops working on a node that already serves.
+
+#![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
+
+use std::{fs, os::unix::fs::PermissionsExt};
+
+use anyhow::{Result, ensure};
+use portolan_e2e::{Cluster, Options, Plane, Task, links::imitate_docker, rows};
+use portolan_testbed::Protocol;
+use serde_json::{Value, json};
+
+fn stack(options: &str) -> String {
+    format!("services: {{web: {{ports: ['8080:80', '8080:80/udp'], x-portolan: {{{options}}}}}}}")
+}
+
+/// Lists rules, but changes none.
+const BROKEN_NFT: &str = r#"#!/bin/sh
+case "$*" in *list*) PATH=${PATH#*:} exec nft "$@" ;; esac
+exit 1
+"#;
+
+/// Fails for longer than the node's links take to settle, so that nothing but a retry calls it afterwards.
+const BROKEN_FOR_A_WHILE: &str = r#"#!/bin/sh
+[ -e "$0.first" ] || touch "$0.first"
+[ $(($(date +%s) - $(stat -c %Y "$0.first"))) -ge 8 ] || exit 1
+PATH=${PATH#*:} exec "${0##*/}" "$@"
+"#;
+
+/// Starts a node with one task, and waits until it has no problem.
+fn started(name: &str, plane: Plane) -> Result<(Cluster, Task)> {
+    let under = ["sh", "-c", r#"PATH=${4%/key}:$PATH exec "$@""#, "sh"].map(str::to_owned);
+    let options = Options::nodes(1).plane(plane).under(under.into());
+    let (cluster, [task]) = Cluster::with_web(name, options, &stack(""), [0])?;
+    cluster.wait_no_problem(0)?;
+    Ok((cluster, task))
+}
+
+fn replace_program(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
+    let next = cluster.file(0, "next");
+    fs::write(&next, script)?;
+    fs::set_permissions(&next, fs::Permissions::from_mode(0o755))?;
+    Ok(fs::rename(next, cluster.file(0, name))?)
+}
+
+/// Adds a rule that only the kernel can apply, so that the fast path needs the gate, and the relay a chain of its own.
+fn restrict(cluster: &Cluster) -> Result<()> {
+    imitate_docker(cluster.node(0))?;
+    let rule = "iptables-nft -A DOCKER-USER -m mark --mark 0x7 -j DROP";
+    cluster.node(0).run(rule.split(' ')).map(drop)
+}
+
+/// Declares a service that the packet filter cannot take.
+fn fail_filter(cluster: &Cluster) -> Result<()> {
+    replace_program(cluster, "nft", BROKEN_NFT)?;
+    cluster.apply(0, "services: {other: {ports: ['8081:80']}}")?;
+    wait_code(cluster, "overlay_failed")
+}
+
+fn has_code(status: &Value, code: &str) -> bool {
+    rows(&status["findings"]).any(|it| it["code"] == code)
+}
+
+fn wait_code(cluster: &Cluster, code: &str) -> Result<()> {
+    cluster.wait_for(0, code, &["status"], |status| has_code(status, code)).map(drop)
+}
+
+#[test]
+fn a_node_stays_ready_if_its_packet_filter_cannot_be_updated() -> Result<()> {
+    let (cluster, _task) = started("nftready", Plane::Relay)?;
+    fail_filter(&cluster)?;
+
+    let status = cluster.json(0, &["status"])?;
+    ensure!(status["waiting_for"] == json!([]), "{status}");
+    cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")
+}
+
+#[test]
+fn a_node_is_not_ready_if_it_has_also_lost_the_earlier_rules() -> Result<()> {
+    let (cluster, _task) = started("nftlost", Plane::Relay)?;
+    fail_filter(&cluster)?;
+    cluster.node(0).run(["nft", "flush", "ruleset"])?;
+    cluster.wait_for(0, "it is not ready", &["status"], |it| it["not_ready"] != json!([]))?;
+
+    fs::remove_file(cluster.file(0, "nft"))?;
+    cluster.wait_for(0, "it is ready", &["status"], |it| it["not_ready"] == json!([]))?;
+    cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")
+}
+
+#[test]
+fn a_failed_change_of_a_task_that_is_taken_back_leaves_no_problem() -> Result<()> {
+    let (cluster, _task) = started("nftback", Plane::Relay)?;
+    fail_filter(&cluster)?;
+    cluster.apply(0, &stack("udp_idle_timeout: 1m"))?;
+    wait_code(&cluster, "task_failed")?;
+
+    cluster.apply(0, &stack(""))?;
+    fs::remove_file(cluster.file(0, "nft"))?;
+    cluster.wait_no_problem(0)?;
+    cluster.answered_by(cluster.node(0).at(8080), Protocol::Udp, "a1")
+}
+
+#[test]
+fn a_gate_that_failed_and_is_no_longer_needed_leaves_no_problem() -> Result<()> {
+    let (cluster, _task) = started("nftgate", Plane::Ebpf)?;
+    replace_program(&cluster, "nft", BROKEN_NFT)?;
+    restrict(&cluster)?;
+    wait_code(&cluster, "netfilter_failed")?;
+
+    cluster.apply(0, "services: {web: {}}")?;
+    let is_gone = |status: &Value| !has_code(status, "netfilter_failed");
+    cluster.wait_for(0, "the gate's error is gone", &["status"], is_gone).map(drop)
+}
+
+#[test]
+fn the_relay_serves_again_when_iptables_recovers() -> Result<()> {
+    let (cluster, _task) = started("nftuser", Plane::Relay)?;
+    // If one of the two worked, its own change would make the agent try again.
+    for name in ["iptables-nft-restore", "ip6tables-nft-restore"] {
+        replace_program(&cluster, name, BROKEN_FOR_A_WHILE)?;
+    }
+    restrict(&cluster)?;
+    wait_code(&cluster, "netfilter_failed")?;
+
+    cluster.wait_no_problem(0)?;
+    cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")
+}
