@@ -50,7 +50,12 @@ impl UserChain {
                 _ => Ok(()),
             });
         }
-        done.inspect(|()| self.made = wanted)
+        match done {
+            Ok(()) => self.made = wanted,
+            // The chain may have the new ports, the old ones, or none.
+            Err(_) => self.made.0.clear(),
+        }
+        done
     }
 
     /// Returns the ports whose packets already pass all chains before Docker's own, whichever agent has led them there.

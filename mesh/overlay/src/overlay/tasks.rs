@@ -119,9 +119,8 @@ impl Overlay {
             tasks.filter(|alias| alias.network == ingress.name && alias.hidden_end().is_none());
         let errors = tasks.filter_map(|alias| configure::update_routes(&alias, ingress).err());
         let failures: Vec<_> = errors.map(|error| Subject::Part(TASKS).failed(error)).collect();
-        if failures.is_empty() {
-            self.task_routes = ranges;
-        }
+        // After a failure, some tasks have the new routes and some the old ones.
+        self.task_routes = if failures.is_empty() { ranges } else { BTreeSet::new() };
         failures
     }
 
