@@ -140,14 +140,18 @@ impl PacketFilter {
         let Err(error) = self.program(rules.clone(), complete) else { return Ok(()) };
         let without = Rules { vip_sockets: None, ..rules.clone() };
         if rules.vip_sockets.is_none() || self.program(without, complete).is_err() {
-            return Err(error);
+            return Err(filter_error(error));
         }
         // The first error may have had another reason, which has passed.
-        self.no_tproxy = self.program(rules, complete).err().map(|error| error.to_string());
+        match self.program(rules, complete) {
+            // An `nft` that hangs says nothing about the kernel's modules.
+            Err(error @ Error::Hung(_)) => return Err(filter_error(error)),
+            done => self.no_tproxy = done.err().map(|error| filter_error(error).to_string()),
+        }
         Ok(())
     }
 
-    fn program(&mut self, rules: Rules, complete: bool) -> Result<(), OverlayError> {
+    fn program(&mut self, rules: Rules, complete: bool) -> Result<(), Error> {
         let was_complete = self.was_complete();
         let patch = match &self.applied {
             Some((applied, _)) if *applied == rules && (was_complete || !complete) => return Ok(()),
@@ -163,14 +167,9 @@ impl PacketFilter {
         };
         let table = rules.definition(complete);
         let desired = Desired::in_place(move || vec![table.clone()]);
-        match self.table.write(desired, patch.map(Patch::Script)) {
-            Ok(()) => {
-                self.applied = Some((rules, complete));
-                Ok(())
-            }
-            Err(Error::Missing(_)) => Err(OverlayError::NoNft),
-            Err(error) => Err(OverlayError::Filter(error.to_string())),
-        }
+        self.table.write(desired, patch.map(Patch::Script))?;
+        self.applied = Some((rules, complete));
+        Ok(())
     }
 
     /// Returns true if the filter was programmed at least once. Without it, nothing keeps the networks apart.
@@ -336,5 +335,12 @@ impl PacketFilter {
             )
         });
         lock.into_iter().chain(blocking_chains).chain(no_tproxy).chain(self.sender_filter.problem())
+    }
+}
+
+fn filter_error(error: Error) -> OverlayError {
+    match error {
+        Error::Missing(_) => OverlayError::NoNft,
+        error => OverlayError::Filter(error.to_string()),
     }
 }
