@@ -167,12 +167,13 @@ pub(crate) fn round(number: usize, random: &mut SmallRng) -> Vec<Event> {
         nodes.sort_by_key(|node| *node >= FAST_NODES);
     }
     if number % 8 == 4 {
-        // The agent kills `nft` after 20 s, and then gives it only 1 s for a minute.
+        // The agent kills `nft` after 20 s, and then gives it only 1 s for a minute. The node must stay ready, which is
+        // not checked while its agent starves.
         return vec![
-            Event::new(HangingNft, nodes[0], 0.0, 25.0),
-            Event::new(ExtraService, nodes[1], 0.5, 25.0),
-            Event::new(Starve, nodes[0], 24.0, 31.0),
-            Event::new(LateService, nodes[0], 26.0, 30.0),
+            Event::new(HangingNft, nodes[0], 0.0, 30.0),
+            Event::new(ExtraService, nodes[1], 0.5, 30.0),
+            Event::new(Starve, nodes[0], 29.0, 36.0),
+            Event::new(LateService, nodes[0], 31.0, 35.0),
         ];
     }
     let any = random.random_range(0..NODES);
