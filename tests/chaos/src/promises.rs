@@ -16,15 +16,19 @@ const LONE: usize = 2;
 /// The time from a start or a reload until the new agent knows the cluster, on a busy machine.
 const CATCH_UP: Duration = seconds(3);
 
-/// Returns the nodes that have left and returned while the `nft` of another one hung. Their routes wait there.
+/// Returns the nodes that may have no route to or from a node: one of the two has left and returned while the `nft` of the
+/// other hung, and route changes wait for that.
 fn unrouted<'a>(
     node: usize,
     faults: impl Iterator<Item = &'a Event>,
     events: &'a [Event],
 ) -> impl Iterator<Item = usize> {
-    let hangs = faults.filter(move |event| event.fault == Fault::HangingNft && event.node == node);
-    let near = hangs.flat_map(|hang| during(events, hang.from, hang.until, NOTICE));
-    near.filter(|event| event.fault == Fault::Leave).map(|event| event.node)
+    let hangs = faults.filter(|event| event.fault == Fault::HangingNft);
+    let pairs = hangs.flat_map(|hang| {
+        let near = during(events, hang.from, hang.until, NOTICE);
+        near.filter(|event| event.fault == Fault::Leave).map(|leave| (hang.node, leave.node))
+    });
+    pairs.flat_map(|(a, b)| [(a, b), (b, a)]).filter_map(move |(a, b)| (a == node).then_some(b))
 }
 
 fn may_end(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
@@ -64,6 +68,20 @@ fn has_missed_drain(attempt: &Attempt, absence: &Event, events: &[Event]) -> boo
         && during(events, absence.begun, last_news, seconds(1)).any(is_missed)
 }
 
+/// Returns true if a client's node may not know yet that a task is gone, because gossip was blocked on one of their nodes
+/// during the drain (docs/limits.md#an-unreachable-node).
+fn has_not_heard_of_drain(attempt: &Attempt, block: &Event, events: &[Event]) -> bool {
+    let is_missed = |task: &Event| {
+        task.fault == Fault::ExtraTask
+            && task.until <= attempt.began
+            && task.node != attempt.way.entry
+            && [attempt.way.entry, task.node].contains(&block.node)
+    };
+    block.fault == Fault::NoGossip
+        && attempt.way.service != LONE
+        && during(events, block.begun, block.until, seconds(1)).any(is_missed)
+}
+
 fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
     let (way, (_, _, tasks)) = (attempt.way, SERVICES[attempt.way.service]);
     let faults = during(events, attempt.began, at, NOTICE);
@@ -87,6 +105,7 @@ fn may_fail(attempt: &Attempt, at: Duration, events: &[Event]) -> bool {
             || attempt.kind != Kind::Datagram && event.sabotages(way)
             || event.stops_agent(way.entry) && (!is_fast || event.fault == Fault::Leave)
             || way.is_local && is_fast && has_missed_drain(attempt, event, events)
+            || cannot_retry && has_not_heard_of_drain(attempt, event, events)
             || is_new && !is_fast && event.fault == Fault::NoGossip && event.node == way.entry
             || separates && (attempt.began <= event.begun + late || cannot_retry && is_stale)
             || attempt.kind == Kind::Datagram
