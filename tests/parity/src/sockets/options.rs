@@ -26,7 +26,13 @@ pub(super) fn socket(
     let domain = if is_ipv6 { Domain::IPV6 } else { Domain::IPV4 };
     let kind = if protocol == Protocol::Tcp { Type::STREAM } else { Type::DGRAM };
     let multipath = is_multipath.then_some(socket2::Protocol::MPTCP);
-    let socket = netns.enter(|| Ok(Socket::new(domain, kind, multipath)?))?;
+    let socket = netns.enter(|| {
+        if is_multipath {
+            // The setting belongs to the namespace. Mainline Linux has it on by default, but not every kernel does.
+            std::fs::write("/proc/sys/net/mptcp/enabled", "1")?;
+        }
+        Ok(Socket::new(domain, kind, multipath)?)
+    })?;
     socket.set_reuse_address(true)?;
     Ok(socket)
 }
