@@ -1,7 +1,5 @@
 //! An `nft` or `iptables` that stops working on a node that already serves.
 
-#![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
-
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use anyhow::{Result, ensure};
