@@ -162,9 +162,10 @@ impl Watcher {
         if self.user_chain_error.is_none() { via_docker_user } else { BTreeSet::new() }
     }
 
-    /// Returns true if the last [`Self::enforce`] has failed.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.user_chain_error.is_some()
+    /// Returns true if the last [`Self::enforce`] has failed, and is worth repeating. Waiting for a hanging `iptables`
+    /// again would keep the caller from renewing the fast path's lease.
+    pub(crate) fn needs_retry(&self) -> bool {
+        !matches!(self.user_chain_error, None | Some(Error::Hung(_)))
     }
 
     /// Returns the reasons why some rules are not obeyed.

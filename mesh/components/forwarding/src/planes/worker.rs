@@ -308,7 +308,7 @@ impl Worker {
         self.cut_off_relayed();
         let has_filter = self.firewall.lead_to(self.planes.relay(), self.node_network().as_ref());
         self.planes.relay_mut().free_ports(has_filter);
-        let for_chain = self.firewall.has_failed().then_some(USER_CHAIN_RETRY_DELAY);
+        let for_chain = self.firewall.needs_retry().then_some(USER_CHAIN_RETRY_DELAY);
         let retry_after = retry_after.into_iter().chain(for_chain).min();
         self.deadlines.retry = retry_after.map(|wait| Instant::now() + wait);
     }
