@@ -52,6 +52,7 @@ impl UserChain {
         }
         match done {
             Ok(()) => self.made = wanted,
+            Err(_) if is_same => {}
             // The chain may have the new ports, the old ones, or none.
             Err(_) => self.made.0.clear(),
         }
