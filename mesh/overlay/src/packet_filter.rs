@@ -139,12 +139,13 @@ impl PacketFilter {
         }
         let Err(error) = self.program(rules.clone(), complete) else { return Ok(()) };
         let without = Rules { vip_sockets: None, ..rules.clone() };
-        if rules.vip_sockets.is_none() || self.program(without, complete).is_err() {
+        // An `nft` that hangs says nothing about the kernel's modules.
+        let may_lack_tproxy = rules.vip_sockets.is_some() && !matches!(error, Error::Hung(_));
+        if !may_lack_tproxy || self.program(without, complete).is_err() {
             return Err(filter_error(error));
         }
         // The first error may have had another reason, which has passed.
         match self.program(rules, complete) {
-            // An `nft` that hangs says nothing about the kernel's modules.
             Err(error @ Error::Hung(_)) => return Err(filter_error(error)),
             done => self.no_tproxy = done.err().map(|error| filter_error(error).to_string()),
         }
