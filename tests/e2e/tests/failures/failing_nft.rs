@@ -74,14 +74,17 @@ fn a_node_stays_ready_if_its_packet_filter_cannot_be_updated() -> Result<()> {
 
 #[test]
 fn a_node_is_not_ready_if_it_has_also_lost_the_earlier_rules() -> Result<()> {
-    let (cluster, _task) = started("nftlost", Plane::Relay)?;
-    fail_filter(&cluster)?;
-    cluster.node(0).run(["nft", "flush", "ruleset"])?;
-    cluster.wait_for(0, "it is not ready", &["status"], |it| it["not_ready"] != json!([]))?;
+    for loss in ["flush ruleset", "flush table inet portolan_overlay"] {
+        let (cluster, _task) = started("nftlost", Plane::Relay)?;
+        fail_filter(&cluster)?;
+        cluster.node(0).run(["nft", loss])?;
+        cluster.wait_for(0, loss, &["status"], |it| rows(&it["not_ready"]).next().is_some())?;
 
-    fs::remove_file(cluster.file(0, "nft"))?;
-    cluster.wait_for(0, "it is ready", &["status"], |it| it["not_ready"] == json!([]))?;
-    cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")
+        fs::remove_file(cluster.file(0, "nft"))?;
+        cluster.wait_for(0, "it is ready", &["status"], |it| it["not_ready"] == json!([]))?;
+        cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -105,7 +108,8 @@ fn a_gate_that_failed_and_is_no_longer_needed_leaves_no_problem() -> Result<()> 
     wait_code(&cluster, "netfilter_failed")?;
 
     cluster.apply(0, "services: {web: {}}")?;
-    let is_gone = |status: &Value| !has_code(status, "netfilter_failed");
+    let is_gone =
+        |status: &Value| status["findings"].is_array() && !has_code(status, "netfilter_failed");
     cluster.wait_for(0, "the gate's error is gone", &["status"], is_gone).map(drop)
 }
 
