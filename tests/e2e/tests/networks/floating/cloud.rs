@@ -148,7 +148,10 @@ fn a_command_ends_with_its_agent() -> Result<()> {
     })?;
     // A process that has ended has no command line, even if nobody has reaped it.
     let runs = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
-    ensure!(runs());
+    // Nor has one in the middle of `exec`.
+    wait_until(PATIENCE, "the command has become `sleep`", || {
+        Ok(fs::read(format!("/proc/{pid}/cmdline"))?.starts_with(b"sleep").then_some(()))
+    })?;
 
     cluster.kill_agent(0)?;
     wait_until(PATIENCE, "the command has ended", || Ok((!runs()).then_some(())))
