@@ -70,11 +70,10 @@ fn an_outage_is_told_after_all_agents_have_restarted(plane: Plane) -> Result<()>
         printed.contains("task web.1 on n2 gets no connections: ") && printed.contains("refused"),
         "{printed}"
     );
-    let printed = wait_told(
-        &cluster,
-        &[],
-        &["banned 198.51.100.7 (a test)", "it crashed or was killed", "node n2: its agent started"],
-    )?;
+    // A crash has the time of the agent's last sign of life, which may be before the ban.
+    wait_told(&cluster, &[], &["banned 198.51.100.7 (a test)", "node n2: its agent started"])?;
+    let printed =
+        wait_told(&cluster, &[], &["it crashed or was killed", "node n2: its agent started"])?;
     ensure!(
         !printed.contains("198.51.100.8") && printed.matches("crashed").count() == 1,
         "{printed}"
