@@ -75,6 +75,7 @@ fn abort(stream: TcpStream) -> Result<()> {
 on_both_planes! {
     either_side_may_close_first_and_still_receive,
     a_reset_is_passed_on_either_way,
+    a_client_that_awaits_an_answer_is_reset_when_its_task_is_removed,
     an_idle_connection_ends_in_a_reset_and_a_busy_one_does_not,
     a_draining_task_keeps_its_connections_for_the_chosen_time,
 }
@@ -127,6 +128,19 @@ fn a_reset_is_passed_on_either_way(plane: Plane) -> Result<()> {
     task.read_to_end(&mut Vec::new())?;
     abort(task)?;
     is_reset(&mut client)
+}
+
+fn a_client_that_awaits_an_answer_is_reset_when_its_task_is_removed(plane: Plane) -> Result<()> {
+    for options in ["", "hold: 1m"] {
+        let fixture = Fixture::start("removed", plane, options)?;
+        let (mut client, mut task) = fixture.connection()?;
+        client.write_all(b"ping")?;
+        task.read_exact(&mut [0; 4])?;
+
+        fixture.cluster.cli(1, &["task", "rm", &fixture.task.id])?;
+        is_reset(&mut client).with_context(|| format!("with {{{options}}}"))?;
+    }
+    Ok(())
 }
 
 fn an_idle_connection_ends_in_a_reset_and_a_busy_one_does_not(plane: Plane) -> Result<()> {
