@@ -209,6 +209,23 @@ fn a_removed_backend_ends_its_flows() {
 }
 
 #[test]
+fn a_client_is_reset_if_it_has_missed_the_last_segment_of_a_removed_backend() {
+    for (by_client, by_task) in [(ACK, RST), (ACK, RST | ACK), (FIN | ACK, FIN | ACK)] {
+        on_rig(|rig| {
+            rig.serve(Protocol::Tcp, &[REMOTE]);
+            rig.connect(CLIENT.1);
+            rig.send(CLIENT, by_client);
+            rig.serve(Protocol::Tcp, &[LOCAL]);
+            rig.judged(FROM_MESH, &tcp(REMOTE, CLIENT, by_task, &[], b""), DROP, "drop_gone");
+
+            // A sweep may leave a part of the table to the next call.
+            let ended: u64 = (0..20).map(|_| rig.plane.sweep().unwrap().ended).sum();
+            assert_eq!(ended, 1, "after the flags {by_client:#x} and {by_task:#x}");
+        });
+    }
+}
+
+#[test]
 fn a_port_used_again_is_a_new_connection() {
     on_rig(|rig| {
         rig.serve(Protocol::Tcp, &[REMOTE, LOCAL]);
