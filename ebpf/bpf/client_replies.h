@@ -122,8 +122,8 @@ __noinline int answer_client(struct __sk_buff *skb, __be32 task, __u32 node, __u
 	__u32 index = f->backend;
 	struct backend *backend = bpf_map_lookup_elem(&backends, &index);
 	if (!backend || backend->generation != f->generation) {
-		/* The agent needs the acknowledgement number to end the connection. A RST or FIN must not close the flow: the
-		 * client does not get it, and the agent resets only open connections. */
+		/* The agent needs the acknowledgement number to end the connection. A RST or FIN must not close the
+		 * flow: the client does not get it, and the agent resets only open connections. */
 		if (p->what == SEGMENT && p->tuple.proto == IPPROTO_TCP && p->tcp & TCP_ACK)
 			f->ack_out = p->ack;
 		return drop(DROP_GONE);
