@@ -1,8 +1,8 @@
 //! A narrow interface to foca, which implements the SWIM protocol.
 //!
-//! This module adds three things. If other nodes report a member as down that this node considers
+//! This module adds four things. If other nodes report a member as down that this node considers
 //! alive, this node contacts the member first. Pings are repeated, also over TCP. An unhealthy node
-//! gives suspects more time.
+//! gives suspects more time. A suspect that answers a ping is told of the suspicion.
 
 mod probing;
 mod reported_down;
@@ -230,6 +230,9 @@ impl Membership {
         }
         let message = packet.encode();
         let result = self.drive(now, |foca, runtime| foca.handle_data(&message, runtime));
+        if matches!(packet.header.message, Message::Ack(_)) {
+            self.tell_suspect(src.node);
+        }
         result.map_err(|()| MembershipError::Protocol)
     }
 

@@ -229,6 +229,23 @@ fn the_later_of_two_nodes_with_one_name_stops() {
 }
 
 #[test]
+fn a_suspicion_ends_even_if_its_author_is_gone_and_the_suspect_has_missed_it() {
+    // About one seed in a thousand has the right order of events. 605 is one of them.
+    for seed in seeds(500..700) {
+        let mut world = cluster(4, seed);
+        world.run(3 * SECOND);
+        world.isolate(&[2].into());
+        world.run(Duration::from_millis(500 + 17 * (seed % 100)));
+        world.kill(0);
+        world.heal();
+        world.run(22 * SECOND);
+
+        let alive: Vec<_> = world.stats().iter().map(|it| it.members_alive).collect();
+        assert_eq!(alive, [3; 3], "{}", world.rerun());
+    }
+}
+
+#[test]
 fn a_node_that_stood_still_suspects_nobody() {
     for seed in seeds(0..10) {
         let mut world = cluster(10, seed);

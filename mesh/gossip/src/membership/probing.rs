@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use foca::ProbeNumber;
+use foca::{Header, Message, ProbeNumber, State};
 use portolan_model::NodeId;
 
-use super::{Effect, Membership};
+use super::{Effect, Membership, MembershipMessage};
 use crate::identity::Identity;
 
 /// The worst health score. Suspects get `1 + score / 2` times the usual time to refute.
@@ -50,6 +50,20 @@ impl Membership {
             self.failing.clear();
             self.health = self.health.saturating_sub(1);
         }
+    }
+
+    /// Tells a member that it is suspected, if it is. Only the member can refute that, and it may have missed the gossip.
+    /// If the node that began the suspicion has stopped or was cut off, the suspicion would last until a random pull.
+    pub(super) fn tell_suspect(&mut self, node: NodeId) {
+        let Some(suspect) = self.state_of(node).filter(|it| it.state() == State::Suspect) else {
+            return;
+        };
+        let to = *suspect.id();
+        // foca keeps its own incarnation private. A lower one changes nothing at the receiver.
+        let header =
+            Header { src: self.me(), src_incarnation: 0, dst: to, message: Message::Gossip };
+        let message = MembershipMessage { header, updates: vec![suspect.clone()] }.encode();
+        self.effects.push(Effect::Send { to, message: message.into() });
     }
 
     /// Ends a probe. If one member does not answer, that member probably has a problem. If several
