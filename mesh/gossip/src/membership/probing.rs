@@ -55,14 +55,16 @@ impl Membership {
     /// Tells a member that it is suspected, if it is. Only the member can refute that, and it may have missed the gossip.
     /// If the node that began the suspicion has stopped or was cut off, the suspicion would last until a random pull.
     pub(super) fn tell_suspect(&mut self, node: NodeId) {
-        let Some(suspect) = self.state_of(node).filter(|it| it.state() == State::Suspect) else {
+        let Some(member) = self.state_of(node) else { return };
+        if member.state() != State::Suspect {
             return;
-        };
-        let to = *suspect.id();
+        }
+
+        let to = *member.id();
         // foca keeps its own incarnation private. A lower one changes nothing at the receiver.
         let header =
             Header { src: self.me(), src_incarnation: 0, dst: to, message: Message::Gossip };
-        let message = MembershipMessage { header, updates: vec![suspect.clone()] }.encode();
+        let message = MembershipMessage { header, updates: vec![member.clone()] }.encode();
         self.effects.push(Effect::Send { to, message: message.into() });
     }
 
