@@ -18,45 +18,66 @@ type Port = (Protocol, u16);
 /// The chain that sends the relay's packets to Docker's chain for users, in each back end of iptables that has that.
 #[derive(Debug, Default)]
 pub struct UserChain {
-    /// The ports for which the rules were created, and the chains that they lead to, by the program of their back end.
-    made: (BTreeSet<Port>, BTreeMap<&'static str, Vec<String>>),
+    /// The chain's contents, by the program of its back end. After a failed change they are unknown, and `None`.
+    made: BTreeMap<&'static str, Option<Jumps>>,
+}
+
+/// The ports in Portolan's chain, and the chains that their packets are sent to.
+#[derive(Debug, PartialEq, Eq)]
+struct Jumps {
+    ports: BTreeSet<Port>,
+    chains: Vec<String>,
 }
 
 impl UserChain {
     /// Sends the packets of exactly these ports through the chain. Restores it if the reading lacks it.
     ///
     /// # Errors
-    /// The packets of any port may miss the chain.
+    /// The packets of any port may miss the chain. If a program hung, that error is the one returned.
     pub fn install(&mut self, ports: &BTreeSet<Port>, reading: &Reading) -> Result<(), Error> {
-        let back_ends = reading.iptables().filter(|_| !ports.is_empty());
-        let wanted =
-            back_ends.map(|(program, _)| (program, reading.rules.chains_before_docker(program)));
-        let wanted = (ports.clone(), wanted.filter(|(_, to)| !to.is_empty()).collect());
-        let is_same = self.made == wanted;
-        let mut done = if ports.is_empty() || !BTreeMap::is_empty(&wanted.1) {
-            Ok(())
-        } else {
-            Err(Error::Missing("iptables".to_owned()))
-        };
+        let mut errors = Vec::new();
+        let mut has_dockers_chain = false;
         for (program, rules) in reading.iptables() {
-            let has = |beginning: String| rules.lines().any(|line| line.starts_with(&beginning));
-            // `iptables -F` leaves the chain, and removes its rules and the jump to it.
-            let is_whole = || has(format!("-A {CHAIN} ")) && has(format!("-A INPUT -j {CHAIN}"));
-            done = done.and(match wanted.1.get(program) {
-                Some(chains) if !is_same || !is_whole() => lead(program, ports, chains),
-                None if self.made.1.contains_key(program) || has(format!(":{CHAIN} ")) => {
-                    forget(program)
-                }
-                _ => Ok(()),
-            });
+            let chains = reading.rules.chains_before_docker(program);
+            has_dockers_chain |= !chains.is_empty();
+            let wanted = Jumps { ports: ports.clone(), chains };
+            errors.extend(self.install_in(program, rules, wanted).err());
         }
-        match done {
-            Ok(()) => self.made = wanted,
-            Err(_) if is_same => {}
-            // The chain may have the new ports, the old ones, or none.
-            Err(_) => self.made.0.clear(),
+
+        if !ports.is_empty() && !has_dockers_chain {
+            errors.insert(0, Error::Missing("iptables".to_owned()));
         }
-        done
+        errors.sort_by_key(|error| !matches!(error, Error::Hung(_)));
+        errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Updates the chain in one back end, which lists `rules`. A needless write would change the ruleset, and so start
+    /// another attempt while a second back end keeps failing.
+    fn install_in(
+        &mut self,
+        program: &'static str,
+        rules: &str,
+        wanted: Jumps,
+    ) -> Result<(), Error> {
+        let has = |beginning: String| rules.lines().any(|line| line.starts_with(&beginning));
+        if wanted.ports.is_empty() || wanted.chains.is_empty() {
+            if self.made.contains_key(program) || has(format!(":{CHAIN} ")) {
+                self.made.insert(program, None);
+                forget(program)?;
+                self.made.remove(program);
+            }
+            return Ok(());
+        }
+
+        // `iptables -F` leaves the chain, and removes its rules and the jump to it.
+        let is_whole = has(format!("-A {CHAIN} ")) && has(format!("-A INPUT -j {CHAIN}"));
+        let made = self.made.entry(program).or_default();
+        if !is_whole || made.as_ref() != Some(&wanted) {
+            *made = None;
+            lead(program, &wanted.ports, &wanted.chains)?;
+            *made = Some(wanted);
+        }
+        Ok(())
     }
 
     /// Returns the ports whose packets already pass all chains before Docker's own, whichever agent has led them there.

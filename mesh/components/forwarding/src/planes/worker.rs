@@ -33,7 +33,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Checks and sweeps that are due within this time happen together, so that an idle agent wakes up less often.
 const COALESCING_WINDOW: Duration = Duration::from_millis(250);
-/// The wait after `iptables` has failed. An attempt may block the planes for 5 s, while another program holds its lock.
+/// The wait after `iptables` has failed. While another program holds its lock, an attempt blocks the planes for 5 s
+/// per IP version.
 const USER_CHAIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The work that the frontends need. Each kind includes the ones before it.
