@@ -76,8 +76,8 @@ impl Table {
         self.0.is_in_force()
     }
 
-    /// Returns true if another program is known to have changed the tables, and they are not restored yet. Waits for a
-    /// restoration that has begun.
+    /// Returns true if another program is known to have changed the tables, and they are not restored yet. After a write
+    /// has timed out, they count as changed if they are empty or unreadable. Waits for a restoration that has begun.
     pub fn is_damaged(&self) -> bool {
         self.0.is_damaged()
     }

@@ -113,7 +113,15 @@ impl Owner {
     }
 
     pub(super) fn is_damaged(&self) -> bool {
-        matches!(&*lock(&self.state), State::Written(last) if !matches!(last.damage, None | Some(Damage::Unfinished)))
+        let found = self.with_state(|state| match state {
+            // Nothing compares the table until the write is repeated, and it may have either contents.
+            State::Written(Written { damage: Some(Damage::Unfinished), .. }) => {
+                Ok(!contents::has_rules(&self.read()?.0))
+            }
+            State::Written(last) => Ok(last.damage.is_some()),
+            _ => Ok(false),
+        });
+        !matches!(found, Ok(None | Some(false)))
     }
 
     pub(super) fn is_in_force(&self) -> Result<bool, Error> {
