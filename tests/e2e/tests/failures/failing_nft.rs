@@ -1,10 +1,10 @@
 //! An `nft` or `iptables` that stops working on a node that already serves.
 
-use std::{fs, os::unix::fs::PermissionsExt};
+use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{Cluster, Options, Plane, Task, links::imitate_docker, rows};
-use portolan_testbed::Protocol;
+use portolan_e2e::{Cluster, Options, PATIENCE, Plane, Task, links::imitate_docker, rows};
+use portolan_testbed::{Protocol, wait_until};
 use serde_json::{Value, json};
 
 fn stack(options: &str) -> String {
@@ -17,12 +17,27 @@ case "$*" in *list*) PATH=${PATH#*:} exec nft "$@" ;; esac
 exit 1
 "#;
 
+/// Lists rules, but never finishes a change.
+const HANGING_NFT: &str = r#"#!/bin/sh
+case "$*" in *list*) PATH=${PATH#*:} exec nft "$@" ;; esac
+exec sleep 30
+"#;
+
+/// Records the time of its last call. Only the IPv4 program works.
+const BROKEN_FOR_IPV6: &str = r#"#!/bin/sh
+touch "$0.last"
+case $0 in */ip6tables*) exit 1 ;; esac
+PATH=${PATH#*:} exec "${0##*/}" "$@"
+"#;
+
 /// Fails for longer than the node's links take to settle, so that nothing but a retry calls it afterwards.
 const BROKEN_FOR_A_WHILE: &str = r#"#!/bin/sh
 [ -e "$0.first" ] || touch "$0.first"
 [ $(($(date +%s) - $(stat -c %Y "$0.first"))) -ge 8 ] || exit 1
 PATH=${PATH#*:} exec "${0##*/}" "$@"
 "#;
+
+const RESTORE_PROGRAMS: [&str; 2] = ["iptables-nft-restore", "ip6tables-nft-restore"];
 
 /// Starts a node with one task, and waits until it has no problem.
 fn started(name: &str, plane: Plane) -> Result<(Cluster, Task)> {
@@ -48,8 +63,8 @@ fn restrict(cluster: &Cluster) -> Result<()> {
 }
 
 /// Declares a service that the packet filter cannot take.
-fn fail_filter(cluster: &Cluster) -> Result<()> {
-    replace_program(cluster, "nft", BROKEN_NFT)?;
+fn fail_filter(cluster: &Cluster, nft: &str) -> Result<()> {
+    replace_program(cluster, "nft", nft)?;
     cluster.apply(0, "services: {other: {ports: ['8081:80']}}")?;
     wait_code(cluster, "overlay_failed")
 }
@@ -65,7 +80,7 @@ fn wait_code(cluster: &Cluster, code: &str) -> Result<()> {
 #[test]
 fn a_node_stays_ready_if_its_packet_filter_cannot_be_updated() -> Result<()> {
     let (cluster, _task) = started("nftready", Plane::Relay)?;
-    fail_filter(&cluster)?;
+    fail_filter(&cluster, BROKEN_NFT)?;
 
     let status = cluster.json(0, &["status"])?;
     ensure!(status["waiting_for"] == json!([]), "{status}");
@@ -76,7 +91,7 @@ fn a_node_stays_ready_if_its_packet_filter_cannot_be_updated() -> Result<()> {
 fn a_node_is_not_ready_if_it_has_also_lost_the_earlier_rules() -> Result<()> {
     for loss in ["flush ruleset", "flush table inet portolan_overlay"] {
         let (cluster, _task) = started("nftlost", Plane::Relay)?;
-        fail_filter(&cluster)?;
+        fail_filter(&cluster, BROKEN_NFT)?;
         cluster.node(0).run(["nft", loss])?;
         cluster.wait_for(0, loss, &["status"], |it| rows(&it["not_ready"]).next().is_some())?;
 
@@ -88,9 +103,21 @@ fn a_node_is_not_ready_if_it_has_also_lost_the_earlier_rules() -> Result<()> {
 }
 
 #[test]
+fn a_node_is_not_ready_if_its_rules_are_flushed_while_nft_hangs() -> Result<()> {
+    let (cluster, _task) = started("nfthang", Plane::Relay)?;
+    fail_filter(&cluster, HANGING_NFT)?;
+    let status = cluster.json(0, &["status"])?;
+    ensure!(status["not_ready"] == json!([]), "{status}");
+
+    cluster.node(0).run(["nft", "flush table inet portolan_overlay"])?;
+    let is_unready = |status: &Value| rows(&status["not_ready"]).next().is_some();
+    cluster.wait_for(0, "it is not ready", &["status"], is_unready).map(drop)
+}
+
+#[test]
 fn a_failed_change_of_a_task_that_is_taken_back_leaves_no_problem() -> Result<()> {
     let (cluster, _task) = started("nftback", Plane::Relay)?;
-    fail_filter(&cluster)?;
+    fail_filter(&cluster, BROKEN_NFT)?;
     cluster.apply(0, &stack("udp_idle_timeout: 1m"))?;
     wait_code(&cluster, "task_failed")?;
 
@@ -116,8 +143,7 @@ fn a_gate_that_failed_and_is_no_longer_needed_leaves_no_problem() -> Result<()> 
 #[test]
 fn the_relay_serves_again_when_iptables_recovers() -> Result<()> {
     let (cluster, _task) = started("nftuser", Plane::Relay)?;
-    // If one of the two worked, its own change would make the agent try again.
-    for name in ["iptables-nft-restore", "ip6tables-nft-restore"] {
+    for name in RESTORE_PROGRAMS {
         replace_program(&cluster, name, BROKEN_FOR_A_WHILE)?;
     }
     restrict(&cluster)?;
@@ -125,4 +151,20 @@ fn the_relay_serves_again_when_iptables_recovers() -> Result<()> {
 
     cluster.wait_no_problem(0)?;
     cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")
+}
+
+#[test]
+fn a_healthy_chain_is_not_rewritten_while_the_other_iptables_fails() -> Result<()> {
+    let (cluster, _task) = started("nfthalf", Plane::Relay)?;
+    for name in RESTORE_PROGRAMS {
+        replace_program(&cluster, name, BROKEN_FOR_IPV6)?;
+    }
+    restrict(&cluster)?;
+    wait_code(&cluster, "netfilter_failed")?;
+
+    let last_call = |name: &str| cluster.file(0, &format!("{name}.last")).metadata()?.modified();
+    wait_until(PATIENCE, "only the failing program is tried again", || {
+        let [healthy, failing] = RESTORE_PROGRAMS.map(last_call);
+        Ok((failing? > healthy? + Duration::from_secs(5)).then_some(()))
+    })
 }
