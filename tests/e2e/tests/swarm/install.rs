@@ -133,8 +133,14 @@ fn a_failed_installation_is_removed_whole() -> Result<()> {
     let mut squatter = worker.command(cluster.program(1)?);
     let _squatter = worker.spawn(squatter.args(["whoami", "--http", "7948"]))?.listening(7948)?;
     refused(manager, INSTALL)?;
-    let jobs = sh(worker, "docker ps -q -f label=com.docker.swarm.service.name=portolan_report")?;
-    ensure!(!jobs.trim().is_empty(), "the failed installation has left no running job");
+    // Later versions of Docker stop the job's container when the installer removes the job.
+    if sh(worker, "docker version -f {{.Server.Version}}")?.starts_with("20.10") {
+        let list = "docker ps -q -f label=com.docker.swarm.service.name=portolan_report";
+        ensure!(
+            !sh(worker, list)?.trim().is_empty(),
+            "the failed installation left no running job"
+        );
+    }
 
     sh(manager, "$PORTOLAN swarm uninstall")?;
     engines.into_iter().try_for_each(installation::is_clean)
