@@ -103,3 +103,42 @@ impl Membership {
         self.effects.push(Effect::Stream { to, message });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rand::{SeedableRng as _, rngs::SmallRng};
+
+    use super::*;
+    use crate::{
+        codec::members::Update,
+        config::{Limits, Timing},
+    };
+
+    fn identity(name: &str, host: u8) -> Identity {
+        let node = NodeId::of_name(name);
+        Identity { node, addr: ([10, 0, 0, host], 7946).into(), boot: 1, bump: 0 }
+    }
+
+    #[test]
+    fn only_a_suspect_is_told_of_its_state_when_it_answers_a_ping() {
+        let [me, peer] = [identity("n1", 1), identity("n2", 2)];
+        for state in [State::Alive, State::Suspect] {
+            let rng = SmallRng::seed_from_u64(1);
+            let mut membership = Membership::new(me, Timing::default(), Limits::default(), rng);
+            let report = Update::new(peer, 0, state);
+            membership.learn(identity("n3", 3).node, vec![report.clone()], Duration::ZERO);
+            membership.take_effects();
+
+            let header =
+                Header { src: peer, src_incarnation: 0, dst: me, message: Message::Ack(0) };
+            let ack = MembershipMessage { header, updates: Vec::new() };
+            membership.receive(peer.node, ack, Duration::ZERO).unwrap();
+
+            let is_told = membership.take_effects().into_iter().any(|effect| {
+                let Effect::Send { to, message } = effect else { return false };
+                to == peer && MembershipMessage::decode(message).unwrap().updates.contains(&report)
+            });
+            assert_eq!(is_told, state == State::Suspect);
+        }
+    }
+}
