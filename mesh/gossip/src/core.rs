@@ -338,7 +338,7 @@ impl Core {
             }
             Timer::Gossip => {
                 self.next_round = None;
-                self.dirty |= self.membership.refresh_if_due(now);
+                self.membership.refresh_if_due(now);
                 self.send_changes(self.timing.fanout, now);
             }
             Timer::Expire => {
@@ -463,6 +463,7 @@ impl Core {
 
     fn refresh_hashes(&mut self, now: Duration) {
         self.dirty |= self.table.take_changed();
+        self.dirty |= self.membership.take_changed();
         let hashes = (self.table.hash(), self.membership.hash());
         if hashes != self.hashes {
             self.hashes = hashes;

@@ -103,6 +103,8 @@ pub(crate) struct Membership {
     limits: Limits,
     admitted: Admitted,
     known: BTreeMap<NodeId, Known>,
+    /// True if `known` has changed since the last call of [`Self::take_changed`].
+    has_changed: bool,
     /// Members that others report down and that this node is checking.
     reported_down: BTreeSet<NodeId>,
     /// Members that left, with the boot number at that time.
@@ -133,6 +135,7 @@ impl Membership {
             limits,
             admitted: Admitted::default(),
             known: BTreeMap::new(),
+            has_changed: false,
             reported_down: BTreeSet::new(),
             left: BTreeMap::new(),
             peers: Vec::new(),
@@ -339,13 +342,20 @@ impl Membership {
         self.stale
     }
 
-    /// Updates the copy of foca's state if that is due. Returns true if something changed.
-    pub(crate) fn refresh_if_due(&mut self, now: Duration) -> bool {
-        // foca reports every change at once, except suspicions.
-        self.stale && now.saturating_sub(self.refreshed) >= REFRESH_INTERVAL && self.refresh(now)
+    /// Returns true if [`Self::known`] has changed since the last call. A suspicion begins and ends without an [`Effect`].
+    pub(crate) fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
-    fn refresh(&mut self, now: Duration) -> bool {
+    /// Updates the copy of foca's state if that is due.
+    pub(crate) fn refresh_if_due(&mut self, now: Duration) {
+        // foca reports every change at once, except suspicions.
+        if self.stale && now.saturating_sub(self.refreshed) >= REFRESH_INTERVAL {
+            self.refresh(now);
+        }
+    }
+
+    fn refresh(&mut self, now: Duration) {
         self.stale = false;
         self.refreshed = now;
         let me = self.me();
@@ -367,8 +377,8 @@ impl Membership {
             known.insert(id.node, Known { identity: id, incarnation, state, since });
         }
         self.left.retain(|node, _| known.contains_key(node));
-        let changed = known != self.known;
-        if changed {
+        if known != self.known {
+            self.has_changed = true;
             let size = self.known.len();
             self.known = known;
             self.pings.retain(|node, _| self.known.contains_key(node));
@@ -382,7 +392,6 @@ impl Membership {
                 let _ = self.foca.set_config(config);
             }
         }
-        changed
     }
 
     /// Checks the sender of a message before foca sees it.

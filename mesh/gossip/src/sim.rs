@@ -24,7 +24,12 @@ use bytes::Bytes;
 use portolan_model::Roles;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
-use crate::{config::Timing, core::Input, stats::Stats, view::Admitted};
+use crate::{
+    config::Timing,
+    core::Input,
+    stats::Stats,
+    view::{Admitted, MemberState},
+};
 use checks::History;
 use host::Host;
 pub use network::Faults;
@@ -256,6 +261,13 @@ impl World {
     pub fn holds_alive(&self, viewer: usize, member: usize) -> bool {
         let host = self.hosts.get(viewer);
         host.is_some_and(|host| host.holds_alive(host::id(member)))
+    }
+
+    /// Returns the number of members that are not alive, summed over the views that the nodes have published.
+    pub fn doubts(&mut self) -> usize {
+        let members =
+            self.hosts.iter_mut().filter_map(Host::view).flat_map(|view| view.members.values());
+        members.filter(|member| member.state != MemberState::Alive).count()
     }
 
     /// Returns how often any node has declared a member down.

@@ -246,6 +246,27 @@ fn a_suspicion_ends_even_if_its_author_is_gone_and_the_suspect_has_missed_it() {
 }
 
 #[test]
+fn after_a_split_every_view_shows_all_members_as_alive() {
+    // An agent reads each new view at once, so a change that announces none is lost.
+    let watch = |world: &mut World, time| {
+        world.until(time, |world| {
+            world.doubts();
+            false
+        })
+    };
+    // About one seed in 300 ends a suspicion just as the node rejoins.
+    for seed in seeds(0..2000) {
+        let mut world = cluster(4, seed);
+        world.isolate(&[0].into());
+        watch(&mut world, Duration::from_millis(1000 + 37 * (seed % 100)));
+        world.heal();
+        watch(&mut world, 10 * SECOND);
+
+        assert_eq!(world.doubts(), 0, "{}", world.rerun());
+    }
+}
+
+#[test]
 fn a_node_that_stood_still_suspects_nobody() {
     for seed in seeds(0..10) {
         let mut world = cluster(10, seed);
