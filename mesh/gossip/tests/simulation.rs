@@ -247,7 +247,7 @@ fn a_suspicion_ends_even_if_its_author_is_gone_and_the_suspect_has_missed_it() {
 
 #[test]
 fn after_a_split_every_view_shows_all_members_as_alive() {
-    // An agent reads each new view at once, so a change that announces none is lost.
+    // Read every view immediately, as the agent does. A later read would hide a change that published no view.
     let watch = |world: &mut World, time| {
         world.until(time, |world| {
             world.doubts();

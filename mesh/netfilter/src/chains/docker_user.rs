@@ -33,7 +33,7 @@ impl UserChain {
     /// Sends the packets of exactly these ports through the chain. Restores it if the reading lacks it.
     ///
     /// # Errors
-    /// The packets of any port may miss the chain. If a program hung, that error is the one returned.
+    /// The packets of any port may miss the chain. A hang takes precedence over other errors.
     pub fn install(&mut self, ports: &BTreeSet<Port>, reading: &Reading) -> Result<(), Error> {
         let mut errors = Vec::new();
         let mut has_dockers_chain = false;
