@@ -32,8 +32,8 @@ use crate::{
     sizes, sockets, syscall,
 };
 
-/// An overlay network of Docker, known by the first 8 characters of its id. Docker names the network's namespace by the
-/// first ten.
+/// An overlay network of Docker, known by the first 8 characters of its id. The name of the network's namespace has at
+/// least that many.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DockerOverlay(u64);
 

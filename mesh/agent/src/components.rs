@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use admission::Identities;
 use allow_lists::NamedLists;
+use assumptions::Assumptions;
 use audit::Audit;
 use base::{Context, Inputs, Tasks, metrics::Exposition};
 use boot::Boot;
@@ -52,6 +53,7 @@ pub(crate) struct Components {
     pub audit: Audit,
     pub sandboxes: Sandboxes,
     pub forwarding: Forwarding,
+    assumptions: Assumptions,
     pub allow_lists: NamedLists,
     pub entrances: Entrances,
     pub clients: Clients,
@@ -92,6 +94,7 @@ pub(crate) struct Statuses {
     policy: Arc<policy::Status>,
     pub service_map: service_map::Findings,
     history: Option<Problem>,
+    assumptions: Vec<Problem>,
     audit: Vec<Problem>,
     tables: Vec<Problem>,
     boot: Vec<Problem>,
@@ -120,7 +123,9 @@ impl Components {
         let entrances = Entrances::new(inputs, &sandboxes, &forwarding, &allow_lists, boot, tasks);
         let clients = Clients::new(inputs, &peers, &forwarding, &entrances, bans, tasks);
         let probes = Probes::new(inputs, gossip, &sandboxes, &forwarding, tasks);
-        let encryption = Encryption::new(inputs, &peers, &sandboxes, &forwarding, &probes, tasks);
+        let assumptions = Assumptions::new(inputs, &forwarding, tasks);
+        let encryption =
+            Encryption::new(inputs, &peers, &sandboxes, &forwarding, &probes, &assumptions, tasks);
         let policy = Policy::new(inputs, &peers, &sandboxes, tasks);
         let service_map = ServiceMap::new(inputs, &peers, &sandboxes, policy.status.clone(), tasks);
         let history = History::open(inputs, &peers, boot, portolan_command::VERSION);
@@ -133,6 +138,7 @@ impl Components {
             identities,
             sandboxes,
             forwarding,
+            assumptions,
             allow_lists,
             entrances,
             clients,
@@ -162,6 +168,7 @@ impl Components {
             service_map: self.service_map.findings(),
             history: self.history.problem(),
             downtimes: self.history.downtimes(),
+            assumptions: self.assumptions.problems(),
             audit: self.audit.problems(),
             tables: self.tables.problems(),
             boot: self.boot.problems(),
@@ -248,6 +255,7 @@ impl Statuses {
     /// Returns the problems of this node's data path.
     pub(crate) fn node_problems(&self, cx: &Context) -> Vec<Problem> {
         [
+            self.assumptions.clone(),
             self.forwarding(cx).problems(),
             self.tables.clone(),
             self.probes(cx).problems(),

@@ -34,9 +34,10 @@ mod systemd;
 mod unheld_calls;
 mod views;
 
-use std::process::ExitCode;
+use std::{path::Path, process::ExitCode};
 
 use forwarding::installation;
+use portolan_api::EngineReport;
 use portolan_command::{Host, connection::runtime};
 
 /// Runs the command of the command line. Blocks until it is done.
@@ -51,9 +52,16 @@ pub fn main() -> ExitCode {
         probe_fast_path: installation::probe_fast_path,
         lacks_wireguard: || portolan_overlay::has_wireguard().is_ok_and(|has| !has),
         is_on_vpn: |ip| portolan_overlay::is_on_vpn(ip).is_ok_and(|is| is),
-        data_path_peers: encryption::data_path_peers,
+        examine_engine,
         remove_rules: policy::clean_engine,
         load_restrictions: |state_dir| boot::load(state_dir, sources::machine::boot()),
     };
     portolan_cli::main(launch::agent, &host)
+}
+
+fn examine_engine(socket: &Path) -> EngineReport {
+    // The checks block their thread while they enter namespaces.
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    runtime.map(|runtime| runtime.block_on(assumptions::examine(socket))).unwrap_or_default()
 }

@@ -100,7 +100,8 @@ pub use identity::{
 pub use map::{CallVerdict, ClusterMap, MapRow, NodeMap};
 pub use ports::{ClosedPorts, FailedStep, NodePorts, TestedPort, UntestedPort};
 pub use problem::{
-    About, ClusterProblems, Code, Problem, ReportedProblem, Severity, Subject, Unanswered,
+    About, ClusterProblems, Code, EngineReport, Problem, ReportedProblem, Severity, Subject,
+    Unanswered,
 };
 pub use trace::{
     TraceClient, TraceFrontend, TraceHop, TraceLine, TraceSide, TraceStart, TraceSyntax,

@@ -49,6 +49,15 @@ pub enum Severity {
     Warning,
 }
 
+/// The result of comparing a node's kernel with its engine's API, before an installation.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EngineReport {
+    /// The errors that an agent would report.
+    pub problems: Vec<Problem>,
+    /// The addresses to which Docker's overlay networks send, or `None` if they are unknown.
+    pub data_path_peers: Option<Vec<std::net::IpAddr>>,
+}
+
 /// The answer to `portolan problems`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterProblems {

@@ -16,7 +16,7 @@ pub mod terminal;
 
 use std::{net::IpAddr, path::Path};
 
-use portolan_api::ClosedPorts;
+use portolan_api::{ClosedPorts, EngineReport};
 use portolan_config::Config;
 
 /// The version of this build.
@@ -43,8 +43,8 @@ pub struct Host {
     pub lacks_wireguard: fn() -> bool,
     /// Returns true if an address of this node is certainly on a VPN's interface.
     pub is_on_vpn: fn(IpAddr) -> bool,
-    /// Returns the other nodes' addresses in Docker's overlay networks. Docker's API does not show a `--data-path-addr`.
-    pub data_path_peers: fn() -> Vec<IpAddr>,
+    /// Compares what the kernel has with the API of the engine at a socket. Call this outside a runtime.
+    pub examine_engine: fn(&Path) -> EngineReport,
     /// Removes the rules from all containers of the engine at a socket.
     pub remove_rules: fn(&Path) -> Result<(), String>,
     /// Loads the restrictions in a state directory into the kernel. Returns a summary, or what could not be loaded.

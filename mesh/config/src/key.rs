@@ -118,7 +118,7 @@ keys! {
     Docker: "docker", TextOrSwitch, "PATH",
         "Watch the Docker engine at this socket [default: /var/run/docker.sock, if it exists]";
     DockerVips: "docker_vips", Text, "WHEN",
-        "When to serve the virtual addresses of Docker's overlay networks: auto (without IPVS) or always [default: auto]";
+        "When to serve the virtual addresses of Docker's overlay networks: auto (if Docker cannot) or always [default: auto]";
     Ipv6Clients: "ipv6_clients", Text, "WHEN",
         "Which tasks see the addresses of IPv6 clients: declared (services with `ipv6: true`) or auto (also tasks that listen on [::]) [default: declared]";
     Hold: "hold", Text, "TIME",

@@ -140,9 +140,9 @@ pub struct Config {
 /// When the agent serves the virtual addresses of Docker's overlay networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VipChoice {
-    /// Only on a kernel without IPVS, where Docker cannot.
+    /// Only if Docker cannot, as with the `iptables` back end on a kernel without IPVS.
     Auto,
-    /// For TCP also where IPVS exists.
+    /// For TCP even if Docker can.
     Always,
 }
 

@@ -7,6 +7,7 @@ mod dns_setting;
 mod event;
 mod http;
 mod nodes;
+mod overlays;
 mod running;
 mod swarm_tasks;
 mod task_errors;
@@ -27,12 +28,15 @@ pub use dns_clients::dns_clients;
 pub use dns_setting::dns_setting;
 pub(crate) use event::{Change, Event, Events};
 pub use nodes::{ListedNode, NodeLookup};
+pub use overlays::{OverlayEndpoints, OverlayUse, overlay_endpoints, overlay_use};
 pub use running::running_containers;
 pub use swarm_tasks::{SwarmTask, swarm_tasks};
 pub use task_errors::task_errors;
 
 /// The preferred version of the API, which is that of Docker 20.10 from December 2020.
 const API: (u32, u32) = (1, 41);
+/// The first version of the API in which `/info` names the firewall back end.
+const INFO_API: (u32, u32) = (1, 49);
 /// The timeout of an answer. Answers usually take a millisecond, and up to a second while a
 /// container starts.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -117,7 +121,7 @@ impl EngineError {
 /// # Errors
 /// The engine cannot be asked, or does not answer.
 pub async fn own_swarm(socket: &Path) -> Result<Option<Swarm>, EngineError> {
-    let info = Client::connect(socket).await?.get("/info").await?;
+    let info = Client::connect(socket).await?.info().await?;
     let engine = read::<Engine>(info).ok();
     Ok(engine.and_then(|engine| engine.swarm))
 }
@@ -153,6 +157,8 @@ pub(crate) struct Client {
     socket: PathBuf,
     /// The prefix of all paths, such as `/v1.41`.
     prefix: String,
+    /// The prefix of `/info`, which may have a later version.
+    info_prefix: String,
     is_podman: bool,
     images: container::ImageLabels,
 }
@@ -163,6 +169,7 @@ impl Client {
         let mut client = Self {
             socket: socket.to_owned(),
             prefix: String::new(),
+            info_prefix: String::new(),
             is_podman: false,
             images: container::ImageLabels::default(),
         };
@@ -185,14 +192,27 @@ impl Client {
                 release,
             });
         }
-        let (major, minor) = version("MinAPIVersion").unwrap_or(API).max(API);
-        client.prefix = format!("/v{major}.{minor}");
+
+        let oldest = version("MinAPIVersion").unwrap_or(API).max(API);
+        let for_info = if latest >= INFO_API { oldest.max(INFO_API) } else { oldest };
+        let prefix = |(major, minor): (u32, u32)| format!("/v{major}.{minor}");
+        client.prefix = prefix(oldest);
+        client.info_prefix = prefix(for_info);
         Ok(client)
     }
 
     /// Requests a path of the engine's API.
     pub(crate) async fn get(&self, path: &str) -> Result<Value, EngineError> {
-        let full = format!("{}{path}", self.prefix);
+        self.get_with(&self.prefix, path).await
+    }
+
+    /// Returns the engine's description of itself.
+    pub(crate) async fn info(&self) -> Result<Value, EngineError> {
+        self.get_with(&self.info_prefix, "/info").await
+    }
+
+    async fn get_with(&self, prefix: &str, path: &str) -> Result<Value, EngineError> {
+        let full = format!("{prefix}{path}");
         let answer = tokio::time::timeout(TIMEOUT, http::get(&self.socket, &full));
         match answer.await {
             Ok(answer) => answer,

@@ -24,8 +24,9 @@ mod translate;
 mod watch;
 
 pub use engine::{
-    Control, EngineError, ListedNode, NodeLookup, SwarmTask, dns_clients, dns_setting, own_swarm,
-    running_containers, swarm_tasks, task_errors,
+    Control, EngineError, ListedNode, NodeLookup, OverlayEndpoints, OverlayUse, SwarmTask,
+    dns_clients, dns_setting, overlay_endpoints, overlay_use, own_swarm, running_containers,
+    swarm_tasks, task_errors,
 };
 pub use images::KnownImages;
 pub use observed::Observed;

@@ -84,6 +84,30 @@ pub struct Engine {
     pub is_rootless: bool,
     /// The engine's role in a Swarm. `None` if it is in no Swarm.
     pub swarm: Option<Swarm>,
+    /// How the engine programs the kernel.
+    pub firewall: FirewallBackend,
+}
+
+/// Docker's `--firewall-backend`, which also selects the balancer of a Swarm.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum FirewallBackend {
+    /// iptables, with IPVS as the balancer. Engines that name no back end have this one.
+    #[default]
+    Iptables,
+    /// nftables, for the balancer too. There is no `DOCKER-USER` chain.
+    Nftables,
+    /// A back end that Portolan does not know, with the engine's name for it.
+    Other(String),
+}
+
+impl FirewallBackend {
+    /// Returns where users put their own rules for Docker's ports, worded for a remedy.
+    pub const fn user_chain(&self) -> &'static str {
+        match self {
+            Self::Iptables => "the DOCKER-USER chain",
+            Self::Nftables | Self::Other(_) => "an nftables chain with the prerouting hook",
+        }
+    }
 }
 
 /// An engine's role in a Swarm.
@@ -102,6 +126,8 @@ pub struct Swarm {
     pub address: Option<IpAddr>,
     /// The addresses of the known managers.
     pub managers: Vec<IpAddr>,
+    /// The UDP port of the overlay networks. Only managers know it, and not in a Swarm that predates Docker 19.03.
+    pub data_path_port: Option<u16>,
 }
 
 /// A service of the Swarm.

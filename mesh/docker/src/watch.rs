@@ -19,6 +19,7 @@ use tokio::{
 use crate::{
     DesiredState, KnownImages, LabelPolicy, Observed,
     engine::{Client, EngineError},
+    observed::FirewallBackend,
     translate,
 };
 use memory::Memory;
@@ -61,6 +62,13 @@ pub struct EngineView {
     /// been read once. It stays while the engine is away, because containers may run without the
     /// engine.
     pub known: Option<Arc<EngineState>>,
+}
+
+impl EngineView {
+    /// Returns the engine's firewall back end, or the default while that is unknown.
+    pub fn firewall(&self) -> FirewallBackend {
+        self.known.as_ref().map(|known| known.observed.engine.firewall.clone()).unwrap_or_default()
+    }
 }
 
 /// The state of an engine, and the desired state that follows from it.

@@ -18,6 +18,27 @@ impl Rules {
             table.name == DOCKER_TABLE || table.split_at_docker(base).is_some()
         })
     }
+
+    /// Returns a chain of iptables that seems to have taken the place of Docker's known forwarding chains.
+    pub(crate) fn unknown_docker_chain(&self) -> Option<&str> {
+        let bases = self.bases(Some(Family::V4), &[Hook::Forward]);
+        let rules = bases.flat_map(|(table, base)| table.rules(&base.chain));
+        let targets: Vec<&str> = rules.filter_map(Rule::target).collect();
+        if targets.iter().any(|chain| is_dockers(chain)) {
+            return None;
+        }
+        targets.into_iter().find(|chain| has_dockers_prefix(chain))
+    }
+
+    /// Returns a table of nftables that seems to have taken the place of [`DOCKER_TABLE`].
+    pub(crate) fn unknown_docker_table(&self) -> Option<&str> {
+        let bases = self.bases(Some(Family::V4), &[Hook::Forward]);
+        let names: Vec<&str> = bases.map(|(table, _)| table.name.as_str()).collect();
+        if names.contains(&DOCKER_TABLE) {
+            return None;
+        }
+        names.into_iter().find(|table| has_dockers_prefix(table))
+    }
 }
 
 impl Table {
@@ -47,4 +68,11 @@ pub(crate) fn is_dockers(chain: &str) -> bool {
         |start| chain.strip_prefix("DOCKER-").is_some_and(|rest| rest.starts_with(start));
     chain == "DOCKER"
         || ["FORWARD", "INGRESS", "ISOLATION", "CT", "BRIDGE", "INTERNAL"].into_iter().any(is_known)
+}
+
+/// Returns true if a chain or table is named as Docker might name one of its own. Users name theirs after `DOCKER-USER`.
+pub(crate) fn has_dockers_prefix(name: &str) -> bool {
+    let name = name.to_ascii_uppercase().replace('_', "-");
+    ["DOCKER", "MOBY"].iter().any(|prefix| name.starts_with(prefix))
+        && !name.starts_with(DOCKER_USER)
 }

@@ -26,7 +26,7 @@ use std::{
 
 pub use clients::Clients;
 pub use exceptions::{Edit, Traffic};
-pub use translation::Translation;
+pub use translation::{DockerRules, Translation};
 pub use verdict::{Block, Firewall, Link, Node, Verdict};
 
 use rule::{Base, Hook, Rule, Table};

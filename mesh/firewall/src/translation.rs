@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use portolan_model::Protocol;
 use serde_json::Value;
 
-use crate::{Clients, Family};
+use crate::{Clients, Family, Rules, docker::has_dockers_prefix};
 
 /// A rule that replaces the destination of the packets to one port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,46 +45,104 @@ impl Translation {
         Family::of(self.to.ip())
     }
 
+    /// Returns the new destination.
+    pub const fn target(&self) -> SocketAddr {
+        self.to
+    }
+
     /// Returns the translations in the output of `iptables-save`.
     pub fn in_iptables(rules: &str) -> impl Iterator<Item = Self> {
-        rules.lines().filter(|rule| rule.contains(" -j DNAT ")).filter_map(|rule| {
-            let value = |option| rule.split(' ').skip_while(|word| *word != option).nth(1);
-            let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
-            let to = value("--to-destination")?.parse().ok()?;
-            Some(Self {
-                port,
-                to,
-                is_in_mesh_chain: value("-A")? == "DOCKER-INGRESS",
-                is_of_iptables: true,
-            })
-        })
+        iptables_dnat(rules).filter_map(Self::of_iptables)
     }
 
     /// Returns the translations in the output of `nft -j list ruleset`.
     pub fn in_nft(rules: &str) -> Vec<Self> {
-        // The output may have millions of banned addresses.
-        let rules = rules.split("{\"rule\": ").skip(1).filter(|rule| rule.contains("\"dnat\": "));
-        let rules = rules.filter_map(|text| {
-            serde_json::Deserializer::from_str(text).into_iter::<Value>().next()?.ok()
-        });
-        let translation = |rule: Value| {
-            let statements = || rule.get("expr").and_then(Value::as_array).into_iter().flatten();
-            let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
-            let port = statements().find_map(|statement| {
-                let field = statement.pointer("/match/left/payload")?;
-                let protocol = protocol(field.get("protocol")?.as_str()?);
-                let port = number(statement.pointer("/match/right")?);
-                protocol
-                    .zip(port)
-                    .filter(|_| field.get("field").is_some_and(|name| name == "dport"))
-            })?;
-            let to = statements().find_map(|statement| statement.get("dnat"))?;
-            let to =
-                SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
-            Some(Self { port, to, is_in_mesh_chain: false, is_of_iptables: false })
-        };
-        rules.filter_map(translation).collect()
+        nft_dnat(rules).filter_map(|rule| Self::of_nft(&rule)).collect()
     }
+
+    fn of_iptables(rule: &str) -> Option<Self> {
+        let value = |option| option_value(rule, option);
+        let port = (protocol(value("-p")?)?, value("--dport")?.parse().ok()?);
+        let to = value("--to-destination")?.parse().ok()?;
+        let is_in_mesh_chain = value("-A")? == "DOCKER-INGRESS";
+        Some(Self { port, to, is_in_mesh_chain, is_of_iptables: true })
+    }
+
+    fn of_nft(rule: &Value) -> Option<Self> {
+        let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
+        let port = statements(rule).find_map(|statement| {
+            let field = statement.pointer("/match/left/payload")?;
+            let protocol = protocol(field.get("protocol")?.as_str()?);
+            let port = number(statement.pointer("/match/right")?);
+            protocol.zip(port).filter(|_| field.get("field").is_some_and(|name| name == "dport"))
+        })?;
+        let to = statements(rule).find_map(|statement| statement.get("dnat"))?;
+        let to = SocketAddr::new(to.get("addr")?.as_str()?.parse().ok()?, number(to.get("port")?)?);
+        Some(Self { port, to, is_in_mesh_chain: false, is_of_iptables: false })
+    }
+}
+
+/// The rules that are Docker's by the names of their chains or tables, and how much of them Portolan understands.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DockerRules {
+    /// The translations that could be read.
+    pub translations: Vec<Translation>,
+    /// True if a translation of TCP or UDP could not be read.
+    pub has_unread_translations: bool,
+    /// A chain or table in which Docker seems to filter forwarded packets, if none of those that Portolan knows does.
+    pub unknown_filter: Option<String>,
+}
+
+impl DockerRules {
+    /// Finds them in the outputs of `iptables-save`, from which `rules` were parsed.
+    pub fn in_iptables<'a>(rules: &Rules, outputs: impl Iterator<Item = &'a str>) -> Self {
+        let own = outputs.flat_map(iptables_dnat).filter(|rule| {
+            let is_sctp = matches!(option_value(rule, "-p"), Some("sctp" | "132"));
+            !is_sctp && option_value(rule, "-A").is_some_and(has_dockers_prefix)
+        });
+        Self::new(own.map(Translation::of_iptables), rules.unknown_docker_chain())
+    }
+
+    /// Finds them in the output of `nft -j list ruleset`, from which `rules` were parsed.
+    pub fn in_nft(rules: &Rules, output: &str) -> Self {
+        let own = nft_dnat(output).filter(|rule| {
+            let mut protocols =
+                statements(rule).filter_map(|test| test.pointer("/match/left/payload/protocol"));
+            let is_sctp = protocols.any(|protocol| protocol == "sctp");
+            !is_sctp && rule.get("table").and_then(Value::as_str).is_some_and(has_dockers_prefix)
+        });
+        Self::new(own.map(|rule| Translation::of_nft(&rule)), rules.unknown_docker_table())
+    }
+
+    fn new(
+        parsed: impl Iterator<Item = Option<Translation>>,
+        unknown_filter: Option<&str>,
+    ) -> Self {
+        let parsed: Vec<Option<Translation>> = parsed.collect();
+        Self {
+            has_unread_translations: parsed.contains(&None),
+            translations: parsed.into_iter().flatten().collect(),
+            unknown_filter: unknown_filter.map(str::to_owned),
+        }
+    }
+}
+
+fn iptables_dnat(rules: &str) -> impl Iterator<Item = &str> {
+    rules.lines().filter(|rule| rule.contains(" -j DNAT "))
+}
+
+fn option_value<'a>(rule: &'a str, option: &str) -> Option<&'a str> {
+    rule.split(' ').skip_while(|word| *word != option).nth(1)
+}
+
+fn nft_dnat(rules: &str) -> impl Iterator<Item = Value> {
+    // The output may have millions of banned addresses.
+    let rules = rules.split("{\"rule\": ").skip(1).filter(|rule| rule.contains("\"dnat\": "));
+    rules.filter_map(|text| serde_json::Deserializer::from_str(text).into_iter().next()?.ok())
+}
+
+fn statements(rule: &Value) -> impl Iterator<Item = &Value> {
+    rule.get("expr").and_then(Value::as_array).into_iter().flatten()
 }
 
 fn protocol(name: &str) -> Option<Protocol> {

@@ -28,6 +28,10 @@ pub(super) enum Reason {
         node: String,
         address: IpAddr,
     },
+    /// The node cannot tell where Docker's networks send.
+    UnknownDataPath {
+        node: String,
+    },
     /// The address is unknown, or in 100.64.0.0/10 without a VPN. Providers share that range among their customers.
     DoubtfulAddress {
         node: String,
@@ -120,6 +124,12 @@ impl Reason {
             }
         }
 
+        let is_unknown =
+            |node: &&&Node| checked(node).is_some_and(|checked| checked.is_data_path_unknown);
+        if let Some(node) = nodes.iter().find(is_unknown) {
+            return Self::UnknownDataPath { node: node.name.clone() };
+        }
+
         // Docker encrypts whatever value the option has.
         let is_encrypted = |network: &&Value| network.pointer("/Options/encrypted").is_some();
         if let Some(network) = networks.iter().find(is_encrypted) {
@@ -145,6 +155,9 @@ impl fmt::Display for Reason {
                     f,
                     "Docker's networks on {node} send to {address}, which may be public; those networks also need `portolan encryption on --docker`"
                 )
+            }
+            Self::UnknownDataPath { node } => {
+                write!(f, "Portolan cannot tell where Docker's networks on {node} send")
             }
             Self::DoubtfulAddress { node } => {
                 write!(f, "the address of {node} may not be on a private network")
@@ -197,6 +210,12 @@ mod tests {
             let reason = reason_with(["10.0.0.1", "10.0.0.2"], &checked, &[]);
             assert_eq!(reason.needs_encryption(), expected, "{peer}");
         }
+    }
+
+    #[test]
+    fn auto_encrypts_if_the_data_path_is_unknown() {
+        let checked = Checked { is_data_path_unknown: true, ..Checked::default() };
+        assert!(reason_with(["10.0.0.1", "10.0.0.2"], &checked, &[]).needs_encryption());
     }
 
     #[test]

@@ -248,6 +248,9 @@ fn sort<'a>(
         });
         match outcome {
             Ok(checked) => {
+                for problem in &checked.engine_problems {
+                    node.say(&format!("{}: {}", problem.code, problem.without_subject()));
+                }
                 plan.fit.push((node, checked));
                 continue;
             }

@@ -185,8 +185,14 @@ impl Preview<'_> {
             }
             Some(it) if it.lacks_ipvs => ["nothing (IPVS is missing)", "no caller"],
             Some(it) if is_ours && choice == "always" && it.no_fast_path.is_none() => {
-                ["Portolan (TCP) and IPVS (UDP)", "the caller's address over TCP"]
+                let servers = if it.uses_nftables {
+                    "Portolan (TCP) and Docker (UDP)"
+                } else {
+                    "Portolan (TCP) and IPVS (UDP)"
+                };
+                [servers, "the caller's address over TCP"]
             }
+            Some(it) if it.uses_nftables => ["Docker", "a balancer's address"],
             _ => ["IPVS", "an IPVS address"],
         })
     }

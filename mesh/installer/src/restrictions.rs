@@ -95,7 +95,7 @@ pub(super) async fn name_changes(
 }
 
 /// Asks this node's agent for the changes that the Swarm does not know: those of floating addresses, bans, containers, stack files and Docker's rules.
-pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChanges {
+pub(super) async fn changes_on_node(client: &Client, has_mesh: bool) -> NodeChanges {
     let client = client.clone().with_timeout(AGENT_TIMEOUT);
     let (addresses, entrances, services) = tokio::join!(
         client.get::<Vec<AddressRow>>("/v1/addresses"),
@@ -106,7 +106,7 @@ pub(super) async fn changes_on_node(client: &Client, has_ipvs: bool) -> NodeChan
         let line = "cannot list floating addresses or the ports published by stack files and non-Swarm containers, because the agent is unreachable";
         return NodeChanges { lines: vec![line.to_owned()], ..NodeChanges::default() };
     };
-    node_changes(addresses.ok().as_deref(), &entrances, &services, has_ipvs)
+    node_changes(addresses.ok().as_deref(), &entrances, &services, has_mesh)
 }
 
 /// Derives the changes from the agent's answers. `addresses` is `None` if the agent did not list them.
@@ -114,7 +114,7 @@ fn node_changes(
     addresses: Option<&[AddressRow]>,
     entrances: &[EntranceRow],
     services: &[ServiceRow],
-    has_ipvs: bool,
+    has_mesh: bool,
 ) -> NodeChanges {
     let of_swarm = services.iter().filter(|it| it.spec_version >= Service::FIRST_OF_SWARM);
     let of_swarm: BTreeSet<&String> = of_swarm.map(|it| &it.id).collect();
@@ -155,7 +155,7 @@ fn node_changes(
     let more = more.map(|more| format!("{more} more ports change"));
     // Docker has no rule for a service without tasks either, and adds it with the first task.
     let running =
-        services.iter().filter(|it| has_ipvs && it.healthy > 0 && of_swarm.contains(&it.id));
+        services.iter().filter(|it| has_mesh && it.healthy > 0 && of_swarm.contains(&it.id));
     let running_ids: BTreeSet<&String> = running.map(|it| &it.id).collect();
     let ports = ports_without_mesh(entrances, &running_ids);
     let unchecked = (ports.len() > MAX_PORTS).then(|| {

@@ -3,7 +3,9 @@
 use std::{net::IpAddr, path::Path, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
-use portolan_api::{ClosedPorts, Code, IdentityList, PeerRow, PortRow, Problem, Status};
+use portolan_api::{
+    ClosedPorts, Code, EngineReport, IdentityList, PeerRow, PortRow, Problem, Status,
+};
 use portolan_command::{
     Host,
     client::Client,
@@ -12,7 +14,10 @@ use portolan_command::{
     output::print,
 };
 use portolan_config::{Config, ConfigKey, DockerChoice, Flags, swarm_service::NODE_USR};
-use portolan_docker::{Control, dns_clients};
+use portolan_docker::{
+    Control, dns_clients,
+    observed::{self, Engine, FirewallBackend},
+};
 use portolan_identity::repair::Survey;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -64,8 +69,12 @@ pub(super) struct Checked {
     pub(super) nft_error: Option<String>,
     /// True if the node's agent encrypts Docker's networks.
     pub(super) encrypts_docker: bool,
-    /// True if IPVS is not loaded, which Swarm's own mesh needs.
+    /// True if Swarm's own mesh needs IPVS, and that is not loaded.
     pub(super) lacks_ipvs: bool,
+    /// True if Docker has the nftables back end, whose mesh needs no IPVS.
+    pub(super) uses_nftables: bool,
+    /// The errors that an agent would report, because it does not understand the engine.
+    pub(super) engine_problems: Vec<Problem>,
     /// The reason why the node's kernel will run no fast path. Only a dry run finds out.
     pub(super) no_fast_path: Option<String>,
     /// True if the kernel has no WireGuard. Only a dry run finds out, because asking loads the module.
@@ -74,12 +83,24 @@ pub(super) struct Checked {
     pub(super) is_on_vpn: bool,
     /// Some of the addresses to which Docker's overlay networks send, those that are not private first.
     pub(super) data_path_peers: Vec<IpAddr>,
+    /// True if those networks may send to other addresses.
+    pub(super) is_data_path_unknown: bool,
     /// True if firewalld has locked its table, so that an agent could not add its exceptions.
     pub(super) is_firewalld_locked: bool,
     /// The ports that will open or close without the agent. A removal asks for them.
     pub(super) changes: restrictions::NodeChanges,
     /// The containers that use the agent's DNS server, or `None` if that is unknown. A removal asks for them.
     pub(super) dns_clients: Option<Vec<String>>,
+}
+
+impl Checked {
+    fn add_engine_report(&mut self, report: EngineReport) {
+        self.engine_problems = report.problems;
+        self.is_data_path_unknown = report.data_path_peers.is_none();
+        self.data_path_peers = report.data_path_peers.unwrap_or_default();
+        self.data_path_peers.sort_by_key(|ip| matches!(ip, IpAddr::V4(ip) if ip.is_private()));
+        self.data_path_peers.truncate(LISTED_PEERS);
+    }
 }
 
 /// The answer of the step `report`.
@@ -126,6 +147,8 @@ pub(super) fn run(host: &Host, runtime: &Runtime, step: Step) -> Result<()> {
                     Some(server) => runtime.block_on(dns_clients(socket, server)).ok(),
                     None => Some(Vec::new()),
                 };
+            } else {
+                checked.add_engine_report((host.examine_engine)(socket));
             }
             serde_json::to_string(&checked)?
         }
@@ -223,21 +246,21 @@ async fn check(
         agents(engine).await?.is_empty() && is_answered(config) && agents(engine).await?.is_empty();
     let info: Value = engine.get("/info").await?;
     let own: Option<IpAddr> = text(&info, "/Swarm/NodeAddr").parse().ok();
+    let uses_nftables = observed::read::<Engine>(info)
+        .is_ok_and(|engine| engine.firewall == FirewallBackend::Nftables);
+    let has_mesh = uses_nftables || (host.has_ipvs)();
 
     let client = Client::new(&config.socket);
     let is_removal = peers.is_empty();
     let mut changes = restrictions::NodeChanges::default();
     if is_removal {
-        changes = restrictions::changes_on_node(&client, (host.has_ipvs)()).await;
+        changes = restrictions::changes_on_node(&client, has_mesh).await;
     } else if !has_other_agent {
         version::refuse_unsupported(engine, &client).await?;
     }
 
     let is_preview = !is_removal && std::env::var_os(LINGER).is_some();
     peers.retain(|ip| Some(*ip) != own);
-    let mut data_path_peers = (host.data_path_peers)();
-    data_path_peers.sort_by_key(|ip| matches!(ip, IpAddr::V4(ip) if ip.is_private()));
-    data_path_peers.truncate(LISTED_PEERS);
     Ok(Checked {
         version: portolan_command::VERSION.to_owned(),
         build,
@@ -246,13 +269,13 @@ async fn check(
         firewall: (host.closed_ports)(config, &peers),
         is_firewalld_locked: portolan_netfilter::is_firewalld_locked(),
         encrypts_docker: encryption::covers_docker(&client).await,
-        lacks_ipvs: !(host.has_ipvs)(),
+        lacks_ipvs: !has_mesh,
+        uses_nftables,
         no_fast_path: is_preview.then(|| (host.probe_fast_path)(config).err()).flatten(),
         lacks_wireguard: is_preview && (host.lacks_wireguard)(),
         is_on_vpn: own.is_some_and(host.is_on_vpn),
-        data_path_peers,
         changes,
-        dns_clients: None,
+        ..Checked::default()
     })
 }
 

@@ -86,7 +86,7 @@ pub(super) async fn run(mut manager: Manager, args: &UninstallArgs) -> Result<()
             });
         }
         say(
-            "Swarm's mesh and IPVS would serve the ports and virtual addresses again, so tasks would see Docker's load balancer addresses instead of client addresses.",
+            "Docker would serve the ports and virtual addresses again, so tasks would see Docker's load balancer addresses instead of client addresses.",
         );
         let networks = if encrypting.is_some() { ", including on Docker's networks" } else { "" };
         say(&format!(

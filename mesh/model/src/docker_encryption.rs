@@ -199,6 +199,11 @@ impl Snapshot {
         settings.max().unwrap_or_default()
     }
 
+    /// Returns the data path ports that the Swarm's managers report. An agent of 0.8 reports none.
+    pub fn swarm_ports(&self) -> BTreeSet<u16> {
+        self.nodes.values().filter_map(|node| node.encryption?.swarm_port).collect()
+    }
+
     /// Returns this node's part in the encryption of Docker's networks.
     pub fn own_docker_part(&self) -> DockerPart {
         self.node(&self.me).and_then(|me| me.docker_part()).unwrap_or_default()

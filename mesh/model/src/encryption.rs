@@ -189,6 +189,10 @@ pub struct Encryption {
     #[n(5)]
     #[serde(default)]
     pub docker: Option<DockerPart>,
+    /// The `--data-path-port` of the node's Swarm, if the node is a manager. Workers' engines do not report it.
+    #[n(6)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub swarm_port: Option<u16>,
 }
 
 /// A node's end of the tunnel.

@@ -74,8 +74,8 @@ remedies! {
         "drain the node, which stops all its tasks; delete the tables portolan_bans and portolan_lists with `nft delete table inet NAME` if they exist; and make the node active again";
     StartDocker = "start Docker (`systemctl start docker`)",
         "start Docker";
-    FilterDrainedNode = "start an agent there, or block these ports in its DOCKER-USER chain",
-        "make it active, run `portolan swarm install` on a manager and drain it again, or block these ports in its DOCKER-USER chain";
+    FilterDrainedNode = "start an agent there, or block these ports in its firewall (docs/host.md)",
+        "make it active, run `portolan swarm install` on a manager and drain it again, or block these ports in its firewall (docs/host.md)";
     StartPeerAgent = "start its agent, or read that agent's log",
         "check whether the node is drained (Swarm runs no agent on drained nodes); if not, run `docker service ps --no-trunc portolan_agent` on a manager";
     StartOrCleanPeer = "start the agent, or run `portolan leave --clean` there",

@@ -29,7 +29,10 @@ pub use crate::{
     fingerprint::fingerprint,
     firewalld::{FIREWALLD_TABLE, UNLOCK_FIREWALLD, is_firewalld_locked},
     listing::{ListedRange, list_chains, list_ranges, parse_chains},
-    netlink::{SetChange, comments, counters},
+    netlink::{
+        SetChange, comments, counters,
+        maps::{MapElement, MapReader},
+    },
     nft::{BLOCK_LISTS_TABLE, apply, check, has_nft_of_node, libraries_of_nft, remove_own_tables},
     run::Error,
     syntax::{list, removal},

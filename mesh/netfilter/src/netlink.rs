@@ -2,6 +2,7 @@
 //! and `nf_tables.h`.
 
 pub(crate) mod contents;
+pub(crate) mod maps;
 
 use std::{cell::Cell, io, net::IpAddr};
 

@@ -76,9 +76,10 @@ impl Node {
         setting.stage.next().map(|_| since_ms + STAGE_TIMEOUT_MS)
     }
 
-    pub(crate) const fn encryption_record(&self) -> Encryption {
+    pub(crate) fn encryption_record(&self) -> Encryption {
         let OwnEnd { port, key, applied, .. } = self.own_end;
         let (setting, address) = (self.state.encryption, self.state.tunnel_address);
+        let swarm = self.docker.as_ref().and_then(|known| known.observed.engine.swarm.as_ref());
         Encryption {
             setting,
             applied,
@@ -86,6 +87,7 @@ impl Node {
             key,
             port,
             docker: Some(self.state.docker_encryption),
+            swarm_port: swarm.and_then(|swarm| swarm.data_path_port),
         }
     }
 }

@@ -6,7 +6,6 @@ pub(crate) mod docker_balancers;
 pub(crate) mod docker_overlays;
 pub(crate) mod docker_sandboxes;
 pub(crate) mod ipsec;
-pub(crate) mod ipvs_weights;
 pub(crate) mod node_address;
 pub(crate) mod node_network;
 pub(crate) mod ranges;

@@ -48,10 +48,12 @@ pub use crate::{
     host::{
         bridges::{ForeignBridge, foreign_bridges},
         changes::{Changes, Looks},
-        docker_balancers::{ipvs_tables, is_docker_balancer},
-        docker_overlays::DockerLinks,
-        docker_sandboxes::{DOCKER_SANDBOXES, docker_peers, on_docker_overlays},
-        ipvs_weights::IpvsWeights,
+        docker_balancers::{Balancer, BalancerTable, BalancerWatch, lacks_nft_balancers},
+        docker_overlays::{DockerLinks, OverlayLinks},
+        docker_sandboxes::{
+            DOCKER_SANDBOXES, docker_peers, ingress_balancer, is_docker_balancer, network_balancer,
+            on_docker_overlays,
+        },
         node_address::outside_addresses,
         node_network::NodeNetwork,
         vpn::{has_wireguard, is_on_vpn},
@@ -60,7 +62,6 @@ pub use crate::{
     netlink::{
         NetlinkError,
         conntrack::{Tracker, forget_udp_flows, forget_unanswered_flows},
-        ipvs::IpvsTable,
         sock_diag::{ConnectedUdp, TcpSocket},
     },
     netns::{

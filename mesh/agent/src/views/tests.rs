@@ -288,6 +288,7 @@ fn facts_in_swarm(observed: Observed) -> Facts {
         error: String::new(),
         address: None,
         managers: vec!["10.77.0.2".parse().unwrap()],
+        data_path_port: None,
     };
     let engine = Engine { swarm: Some(swarm), ..Engine::default() };
     let known =

@@ -164,7 +164,8 @@ codes! {
     DockerTroubled = "docker_troubled", Error, Text, "read the Docker engine's log, and restart the engine if it keeps hanging";
     DockerObjectInvalid = "docker_object_invalid", Error, Text, "`docker inspect` shows the object";
     DockerServiceInvalid = "docker_service_invalid", Error, Text, "change the service's labels or ports (docs/options.md)";
-    DockerNamesUnserved = "docker_names_unserved", Error, Text, "load the ip_vs kernel module, or fix the reported cause (docs/edge-cases.md)";
+    EngineNotUnderstood = "engine_not_understood", Error, Text, "upgrade Portolan, or go back to the last Docker version that worked, and report this with the output of `docker info` (docs/troubleshooting.md)";
+    DockerNamesUnserved = "docker_names_unserved", Error, Text, "fix the reported cause, or load the ip_vs kernel module if Docker uses iptables (docs/edge-cases.md)";
     DockerVipsLeftToIpvs = "docker_vips_left_to_ipvs", Warning, Text, "fix the reported cause, or set docker_vips to auto";
     SwarmPortTaken = "swarm_port_taken", Error, Text, "give the agent another port";
     SwarmNodeWithoutAgent = "swarm_node_without_agent", Error, Subject, "run `portolan netcheck` on a manager for details";

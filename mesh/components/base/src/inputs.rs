@@ -4,7 +4,7 @@ use std::{sync::Arc, time::SystemTime};
 
 use portolan_api::{Code, Problem, Subject};
 use portolan_config::{Config, DockerChoice, Seed};
-use portolan_docker::{EngineLink, EngineState, EngineView};
+use portolan_docker::{EngineLink, EngineState, EngineView, observed::FirewallBackend};
 use portolan_gossip::{Member, View};
 use portolan_model::{ServiceView, Snapshot};
 use tokio::sync::watch;
@@ -88,6 +88,11 @@ impl Context {
     /// Returns the last known state of the engine.
     pub fn known(&self) -> Option<&EngineState> {
         self.docker.as_ref()?.known.as_deref()
+    }
+
+    /// Returns the engine's firewall back end, or the default while that is unknown.
+    pub fn firewall_backend(&self) -> FirewallBackend {
+        self.docker.as_ref().map(EngineView::firewall).unwrap_or_default()
     }
 }
 

@@ -6,11 +6,12 @@ mod tests;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
+use assumptions::Findings;
 use base::{LinkChanges, publish};
 use forwarding::overlay::OverlayStatus;
-use portolan_docker::{EngineLink, EngineView};
+use portolan_docker::{EngineLink, EngineView, Observed, observed::ContainerState};
 use portolan_model::{DockerGoal, DockerPhase, DockerSetting, DockerUnfit, Snapshot, Vtep};
-use portolan_overlay::{DEFAULT_PORT, DockerLinks};
+use portolan_overlay::DockerLinks;
 use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
     sync::watch,
@@ -50,6 +51,7 @@ pub(crate) struct Sources {
     pub docker: watch::Receiver<EngineView>,
     pub overlay: watch::Receiver<OverlayStatus>,
     pub sandboxes: Sandboxes,
+    pub findings: watch::Receiver<Findings>,
 }
 
 /// Follows the networks until the agent ends.
@@ -71,6 +73,7 @@ pub(crate) async fn follow(
                 scanner.links_changed(Instant::now());
                 continue;
             }
+            Ok(()) = sources.findings.changed(), if scanner.is_active => scanner.scan_at = Instant::now(),
             () = sleep_until(scanner.scan_at), if scanner.is_active => {}
         }
         let snapshot = Arc::clone(&sources.snapshots.borrow_and_update());
@@ -78,6 +81,7 @@ pub(crate) async fn follow(
             let mtu = sources.overlay.borrow().encryption.mtu;
             let engine = sources.docker.borrow().clone();
             let kernel = sources.sandboxes.of_docker();
+            scanner.is_engine_understood = sources.findings.borrow_and_update().permit_encryption();
             publish(&status, block_in_place(|| scanner.scan(&kernel, &snapshot, &engine, mtu)));
         }
     }
@@ -87,15 +91,23 @@ pub(crate) async fn follow(
 struct Scanner {
     scan_at: Instant,
     interval: Duration,
-    /// The setting, this node's phase and the number of nodes at the last scan.
-    seen: Option<(DockerSetting, DockerPhase, usize)>,
+    /// The setting, this node's phase, the number of nodes and the managers' ports at the last scan.
+    seen: Option<(DockerSetting, DockerPhase, usize, BTreeSet<u16>)>,
     /// True while scans have to be repeated.
     is_active: bool,
+    /// See [`Findings::permit_encryption`].
+    is_engine_understood: bool,
 }
 
 impl Scanner {
     const fn new(now: Instant) -> Self {
-        Self { scan_at: now, interval: SCAN_INTERVAL, seen: None, is_active: false }
+        Self {
+            scan_at: now,
+            interval: SCAN_INTERVAL,
+            seen: None,
+            is_active: false,
+            is_engine_understood: false,
+        }
     }
 
     fn links_changed(&mut self, now: Instant) {
@@ -108,8 +120,8 @@ impl Scanner {
         if part.setting.number == 0 {
             return false;
         }
-        let state = (part.setting, part.phase, snapshot.nodes.len());
-        if self.seen.replace(state) != Some(state) {
+        let state = (part.setting, part.phase, snapshot.nodes.len(), snapshot.swarm_ports());
+        if self.seen.replace(state.clone()) != Some(state) {
             (self.scan_at, self.interval) = (now, RESCAN_DELAY);
         }
         if self.scan_at > now {
@@ -138,17 +150,11 @@ impl Scanner {
         if !is_asked {
             return DockerOverlays::default();
         }
-        DockerOverlays {
-            end: own_end(kernel, snapshot, engine, &links),
-            remotes: links.remotes,
-            no_mtu,
-        }
-    }
-}
 
-/// Returns the addresses to which Docker's overlay networks send.
-pub fn data_path_peers() -> Vec<IpAddr> {
-    DockerNamespaces::of(None).links().remotes.into_iter().collect()
+        let end = own_end(kernel, snapshot, engine, &links);
+        let end = end.filter(|end| self.is_engine_understood || *end == Err(DockerUnfit::NoSwarm));
+        DockerOverlays { end, remotes: links.remotes(), no_mtu }
+    }
 }
 
 /// Removes the containers' routes.
@@ -162,7 +168,7 @@ pub fn clean() -> Result<(), String> {
 }
 
 /// Docker tells nobody its `--data-path-addr`. But its links leave the source to the routes, and its networks only work if that
-/// is the same address.
+/// is the same address. Returns `None` instead of a guess, so that a switch fails and an encrypted node keeps its end.
 fn own_end(
     kernel: &impl Kernel,
     snapshot: &Snapshot,
@@ -180,16 +186,49 @@ fn own_end(
     if !kernel.has_address(advertised) {
         return Some(Err(DockerUnfit::Translated));
     }
+    if !has_all_links(&known.observed, links) {
+        return None;
+    }
+
     let mut others = snapshot.all_nodes().filter(|(id, _)| **id != snapshot.me);
     let other = others.find_map(|(_, node)| node.docker_part()?.end);
     let sources: BTreeSet<IpAddr> =
-        links.remotes.iter().filter_map(|to| kernel.source(*to)).collect();
-    let guess =
+        links.remotes().iter().filter_map(|to| kernel.source(*to)).collect();
+    // Without remotes, Docker sends nothing yet. The next scan corrects this address once it does.
+    let expected =
         || saved.map(|end| end.address.into()).or_else(|| kernel.source(other?.address.into()));
-    let port = links.port.or(saved.or(other).map(|end| end.port)).unwrap_or(DEFAULT_PORT);
-    Some(match sources.first().copied().or_else(guess).unwrap_or(advertised) {
+    let reported =
+        swarm.data_path_port.map_or_else(|| snapshot.swarm_ports(), |port| [port].into());
+    let port = data_path_port(&links.ports(), &reported, saved.or(other))?;
+    Some(match sources.first().copied().or_else(expected).unwrap_or(advertised) {
         _ if sources.len() > 1 => Err(DockerUnfit::SeveralAddresses),
         IpAddr::V4(address) => Ok(Vtep { address, port }),
         IpAddr::V6(_) => Err(DockerUnfit::Ipv6),
     })
+}
+
+/// Returns true if every overlay network with a running container has a VXLAN link.
+fn has_all_links(observed: &Observed, links: &DockerLinks) -> bool {
+    let running = observed.containers.iter().filter(|one| one.state == ContainerState::Running);
+    let in_use: BTreeSet<&String> =
+        running.flat_map(|one| &one.networks).map(|on| &on.id).collect();
+    let mut overlays = (observed.networks.iter())
+        .filter(|network| network.driver == "overlay" && in_use.contains(&network.id));
+    overlays.all(|network| links.of(&network.id).is_some_and(|links| !links.ports.is_empty()))
+}
+
+/// Returns the port on which the node's links and the Swarm's managers agree. A node with neither has no overlay network yet, and
+/// takes the port of an end that is `known`.
+fn data_path_port(
+    of_links: &BTreeSet<u16>,
+    reported: &BTreeSet<u16>,
+    known: Option<Vtep>,
+) -> Option<u16> {
+    let only = |ports: &BTreeSet<u16>| ports.first().copied().filter(|_| ports.len() == 1);
+    match (of_links.is_empty(), reported.is_empty()) {
+        (true, true) => known.map(|end| end.port),
+        (true, false) => only(reported),
+        (false, true) => only(of_links),
+        (false, false) => only(of_links).filter(|port| reported.contains(port)),
+    }
 }

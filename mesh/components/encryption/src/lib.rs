@@ -9,6 +9,7 @@ mod report;
 mod switch;
 mod trial;
 
+use assumptions::Assumptions;
 use base::{Inputs, Tasks};
 use forwarding::Forwarding;
 use peers::Peers;
@@ -16,7 +17,7 @@ use probes::{Probes, reach::ReachHandle};
 use sandboxes::Sandboxes;
 use tokio::sync::watch;
 
-pub use docker_overlays::{DockerOverlays, clean, data_path_peers};
+pub use docker_overlays::{DockerOverlays, clean};
 pub use metrics::METRICS;
 pub use report::{Report, exclusion};
 pub use switch::{Cluster, SwitchError, switch};
@@ -41,6 +42,7 @@ impl Encryption {
         sandboxes: &Sandboxes,
         forwarding: &Forwarding,
         probes: &Probes,
+        assumptions: &Assumptions,
         tasks: &mut Tasks,
     ) -> Self {
         let unknown = if inputs.docker.is_some() {
@@ -55,6 +57,7 @@ impl Encryption {
                 docker,
                 overlay: forwarding.overlay.status(),
                 sandboxes: sandboxes.clone(),
+                findings: assumptions.findings.clone(),
             };
             tasks.add(
                 "Docker's overlay networks",

@@ -29,9 +29,9 @@ pub(crate) struct ContainerPorts {
     /// The services whose ports at loopback addresses lead only to this node's containers.
     #[serde(default, skip_serializing_if = "LocalServices::is_empty")]
     pub local_services: LocalServices,
-    /// True once the kernel has had IPVS. After a boot, Docker loads it just before it opens the mesh's first port.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_had_ipvs: bool,
+    /// True once Docker has had a balancer. After a boot, it loads IPVS just before it opens the mesh's first port.
+    #[serde(default, rename = "has_had_ipvs", skip_serializing_if = "std::ops::Not::not")]
+    pub has_had_mesh: bool,
     #[serde(default, skip_serializing_if = "Bridges::is_empty")]
     pub bridges: Bridges,
     /// The number of changes to the allow lists' table. The table has it too, which shows if this file is out of date.

@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use forwarding::planes::PlanesStatus;
+use portolan_docker::observed::FirewallBackend;
 use portolan_firewall::Family;
 use portolan_model::{PortBinding, Protocol, PublishMode, Service, Snapshot};
 use portolan_plane::{Frontend, FrontendAddress, FrontendStatus, Server};
@@ -69,8 +70,9 @@ pub(crate) fn entrances(
     inventory: &Inventory,
     containers: &mut ContainerPorts,
 ) -> Vec<Entrance> {
-    containers.has_had_ipvs |= planes.has_ipvs;
-    let may_have_mesh = containers.has_had_ipvs;
+    // A back end that Portolan does not know may have a balancer of its own too.
+    containers.has_had_mesh |= planes.has_ipvs || inventory.firewall != FirewallBackend::Iptables;
+    let may_have_mesh = containers.has_had_mesh;
 
     let mut all = Vec::new();
     for status in planes.frontends.values().filter(|it| it.spec.frontend.is_published()) {

@@ -253,9 +253,10 @@ impl Report<'_> {
             };
             let observed =
                 format!("{what} may not be enforced on its port {ports}: {UNKNOWN_BINDING}");
-            all.push(problem(owner.subject(&cx.snapshot), observed).remedy(
-                "restrict that port in Docker's DOCKER-USER chain, or in a firewall in front of the node",
-            ));
+            let chain = cx.firewall_backend().user_chain();
+            let remedy =
+                format!("restrict that port in {chain}, or in a firewall in front of the node");
+            all.push(problem(owner.subject(&cx.snapshot), observed).remedy(remedy));
         }
 
         let node = self.forwarding.status.overlay.node_network.as_ref();

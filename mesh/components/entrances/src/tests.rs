@@ -2,6 +2,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use base::Context;
 use portolan_api::Code;
+use portolan_docker::observed::FirewallBackend;
 use portolan_firewall::Family;
 use portolan_model::{
     ClientLimits, DirectPort, PortBinding, Protocol, PublishMode, PublishedPort, Restrictions,
@@ -24,6 +25,7 @@ struct Node {
     translated: BTreeSet<(Family, (Protocol, u16))>,
     gateway_targets: BTreeSet<((Protocol, u16), IpAddr)>,
     filter: FilterState,
+    firewall: FirewallBackend,
     now: Instant,
 }
 
@@ -37,6 +39,7 @@ impl Node {
             translated: BTreeSet::new(),
             gateway_targets: BTreeSet::new(),
             filter: FilterState::Current,
+            firewall: FirewallBackend::Iptables,
             now: Instant::now(),
         }
     }
@@ -81,7 +84,8 @@ impl Node {
 
     fn step(&mut self) -> (forwarding::Status, Status) {
         let all = Arc::new(self.sandboxes.clone());
-        let inventory = Inventory { all, is_complete: true, is_current: true };
+        let inventory =
+            Inventory { all, is_complete: true, is_current: true, firewall: self.firewall.clone() };
         self.containers.update(&inventory, &self.cx.snapshot, self.now);
         let mut fake = Planes::<_, FakePlane>::new(FakePlane::default(), &self.cx.snapshot);
         fake.step();
@@ -353,5 +357,21 @@ fn entrances_that_hide_clients_are_named_and_can_be_closed() {
         "meta nfproto ipv6 tcp dport { 8080 } counter goto refuse",
     ] {
         assert!(node.script().contains(rule), "{}", node.script());
+    }
+}
+
+#[test]
+fn a_mesh_that_needs_no_ipvs_is_restricted_before_docker_opens_its_port() {
+    for (firewall, has_mesh) in [
+        (FirewallBackend::Iptables, false),
+        (FirewallBackend::Nftables, true),
+        (FirewallBackend::Other("ebpf".to_owned()), true),
+    ] {
+        let mut node = Node { firewall, ..Node::new() };
+        node.change_web(|web| {
+            web.allow = vec!["192.0.2.0/24".parse().unwrap()];
+            web.docker_ports = vec![PublishedPort::new(9090, 80, Protocol::Tcp)];
+        });
+        assert_eq!(node.script().contains("9090"), has_mesh, "{:?}", node.firewall);
     }
 }

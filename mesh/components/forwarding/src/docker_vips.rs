@@ -1,6 +1,6 @@
-//! Docker's own virtual addresses. This part serves them for the node's containers if the kernel has no IPVS, or with
-//! `docker_vips = "always"` beside it. There it uses only tasks that IPVS uses too, and renews a lease. A service with
-//! a list of callers is always served, and without a lease, because IPVS hides them.
+//! Docker's own virtual addresses. This part serves them for the node's containers if Docker has no balancer, or with
+//! `docker_vips = "always"` alongside it. There it uses only tasks that the balancer uses too, and renews a lease. A service with
+//! a list of callers is always served, and without a lease, because the balancer hides them.
 
 mod backends;
 mod connected;
@@ -19,9 +19,12 @@ use std::{
 use base::{Inputs, LinkChanges, bpf_fs, cgroup::Cgroup, publish};
 use portolan_api::Problem;
 use portolan_config::VipChoice;
+use portolan_docker::{EngineView, observed::FirewallBackend};
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
 use portolan_model::{Snapshot, with_causes};
-use portolan_overlay::{IpvsTable, ipvs_tables, is_docker_balancer, visible_netns};
+use portolan_overlay::{
+    Balancer, BalancerTable, is_docker_balancer, lacks_nft_balancers, visible_netns,
+};
 use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
     sync::watch,
@@ -30,7 +33,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::ipvs::has_ipvs;
+use crate::balancer::engine_balancer;
 use backends::{Balancers, Peers};
 use connected::Redirects;
 use timed::TimedReader;
@@ -42,14 +45,14 @@ pub const TASK: &str = "Docker's virtual addresses";
 const RESCAN_DELAY: Duration = Duration::from_millis(5);
 /// The interval of the search while nothing changes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// The same beside IPVS, which serves the containers that a search has missed.
-const IPVS_SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval at which the tables of IPVS are read, and the lease is renewed.
+/// The same alongside Docker's balancer, which serves the containers that a search has missed.
+const LEASED_SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which the balancers' tables are read, and the lease is renewed.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the programs rely on those tables. A task leaves them two seconds before its stop signal.
 const LEASE_DURATION: Duration = Duration::from_millis(1500);
 /// The time after which a reading of those tables counts as hung.
-const IPVS_TIMEOUT: Duration = Duration::from_secs(5);
+const TABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which Docker's ways to other nodes are read while a task lacks one.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The wait before another attempt to load the programs after the kernel has refused them.
@@ -71,7 +74,7 @@ pub enum VipsStatus {
     Beside {
         /// The addresses that this agent serves.
         served: Vips,
-        /// The reason why a table of IPVS cannot be read.
+        /// The reason why a balancer's table cannot be read.
         failure: Option<String>,
     },
     /// Docker serves them although this agent should, for this reason.
@@ -82,7 +85,7 @@ pub enum VipsStatus {
 
 /// Serves the virtual addresses until the agent ends. The programs stay at work afterwards.
 pub(crate) async fn follow(
-    Inputs { config, mut snapshots, .. }: Inputs,
+    Inputs { config, mut snapshots, docker, .. }: Inputs,
     sandboxes: Sandboxes,
     status: watch::Sender<VipsStatus>,
     udp_failure: watch::Sender<Option<String>>,
@@ -116,11 +119,18 @@ pub(crate) async fn follow(
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let is_needed = has_docker_vips(&snapshot);
         let before = std::mem::replace(&mut server.unleased, unleased(&snapshot));
-        let is_due = before != server.unleased || look_at <= Instant::now();
+        let firewall = docker.as_ref().map(|engine| EngineView::firewall(&engine.borrow()));
+        let firewall = firewall.unwrap_or_default();
+        let has_other_firewall =
+            std::mem::replace(&mut server.firewall, firewall) != server.firewall;
+        let is_due = before != server.unleased || has_other_firewall || look_at <= Instant::now();
         let looks = (searches || is_needed) && (server.seen.is_none() || is_due);
         if looks {
-            pause =
-                (pause * 4).min(if server.has_lease { IPVS_SCAN_INTERVAL } else { SCAN_INTERVAL });
+            pause = (pause * 4).min(if server.has_lease {
+                LEASED_SCAN_INTERVAL
+            } else {
+                SCAN_INTERVAL
+            });
             look_at = Instant::now() + pause;
         }
         // This enters namespaces, which blocks.
@@ -185,14 +195,16 @@ struct Server {
     peers: Peers,
     redirects: Redirects,
     unleased: Vips,
-    /// The tables of IPVS, or `None` if the kernel has no IPVS.
-    ipvs: Option<Balancers>,
-    ipvs_reader: TimedReader<Vec<(Balancer, io::Result<IpvsTable>)>>,
+    firewall: FirewallBackend,
+    /// Docker's balancer, or `None` if it has none that works.
+    balancer: Option<Balancer>,
+    tables: Balancers,
+    table_reader: TimedReader<Vec<(BalancerNetns, io::Result<BalancerTable>)>>,
     /// The reason why one of the tables could not be read.
-    ipvs_failure: Option<String>,
+    table_failure: Option<String>,
     /// The time at which the tables were read.
     read_at: Instant,
-    /// True if the programs work beside IPVS, and follow those tables.
+    /// True if the programs work alongside Docker's balancer, and follow those tables.
     has_lease: bool,
 }
 
@@ -201,7 +213,7 @@ enum Seen {
     /// The directory of the containers' namespaces does not exist.
     Absent,
     /// Docker serves its virtual addresses itself.
-    Ipvs,
+    LeftToDocker,
     /// The containers on Docker's overlay networks.
     Containers(Containers),
     /// The containers cannot be listed, for this reason.
@@ -209,7 +221,7 @@ enum Seen {
 }
 
 type Containers = BTreeMap<PathBuf, BTreeSet<DockerOverlay>>;
-type Balancer = (DockerOverlay, PathBuf);
+type BalancerNetns = (DockerOverlay, PathBuf);
 type Vips = BTreeSet<(DockerOverlay, Ipv4Addr)>;
 type Programmed = (VipTasks, BTreeMap<u64, BTreeSet<DockerOverlay>>, Vips);
 
@@ -228,9 +240,11 @@ impl Server {
             peers: Peers::default(),
             redirects: Redirects::default(),
             unleased: Vips::new(),
-            ipvs: None,
-            ipvs_reader: TimedReader::new(),
-            ipvs_failure: None,
+            firewall: FirewallBackend::default(),
+            balancer: None,
+            tables: Balancers::new(),
+            table_reader: TimedReader::new(),
+            table_failure: None,
             read_at: Instant::now(),
             has_lease: false,
         }
@@ -241,10 +255,14 @@ impl Server {
         let dir = namespaces.dir();
         self.attached = false;
         self.peers = Peers::below(dir);
-        self.ipvs = has_ipvs().then(Balancers::new);
+        self.tables.clear();
+        // Unlike IPVS, the nftables balancer shows that it works only by loading.
+        self.balancer = engine_balancer(&self.firewall)
+            .filter(|kind| *kind == Balancer::Ipvs || !lacks_nft_balancers(dir));
         self.seen = Some(
-            if self.ipvs.is_some() && self.choice == VipChoice::Auto && self.unleased.is_empty() {
-                Seen::Ipvs
+            if self.balancer.is_some() && self.choice == VipChoice::Auto && self.unleased.is_empty()
+            {
+                Seen::LeftToDocker
             } else if dir.exists() {
                 match containers(namespaces) {
                     Ok(containers) => Seen::Containers(containers),
@@ -254,73 +272,77 @@ impl Server {
                 Seen::Absent
             },
         );
-        self.read_ipvs();
+        self.read_tables();
     }
 
-    /// Reads the tables of IPVS. Returns true if they are as before.
-    fn read_ipvs(&mut self) -> bool {
+    /// Reads the balancers' tables. Returns true if they are as before.
+    fn read_tables(&mut self) -> bool {
         self.read_at = Instant::now();
-        let (Some(tables), Some(Seen::Containers(containers))) = (&mut self.ipvs, &self.seen)
-        else {
+        let (Some(kind), Some(Seen::Containers(containers))) = (self.balancer, &self.seen) else {
             return true;
         };
         let balancers = containers.iter().filter(|(netns, _)| is_docker_balancer(netns));
         let balancers = balancers.filter_map(|(netns, on)| Some((*on.first()?, netns.clone())));
-        // Each service costs a netlink request, so the networks that are left to IPVS are not read.
+        // Each service costs a netlink request, so the networks that are left to Docker are not read.
         let balancers = balancers.filter(|(overlay, _)| {
             self.choice != VipChoice::Auto || self.unleased.iter().any(|(it, _)| it == overlay)
         });
         let (mut now, mut failure) = (Balancers::new(), None);
-        let balancers: Vec<Balancer> = balancers.collect();
+        let balancers: Vec<BalancerNetns> = balancers.collect();
         let request = move || {
-            ipvs_tables(balancers.iter().map(|balancer| (balancer.clone(), &*balancer.1)).collect())
+            kind.tables(balancers.iter().map(|balancer| (balancer.clone(), &*balancer.1)).collect())
         };
-        let read = self.ipvs_reader.read(IPVS_TIMEOUT, request).unwrap_or_else(|error| {
+        let read = self.table_reader.read(TABLE_TIMEOUT, request).unwrap_or_else(|error| {
             failure = Some(error.to_string());
             Vec::new()
         });
         for ((overlay, netns), table) in read {
             match table {
                 Ok(table) => drop(now.insert(overlay, table)),
+                // IPVS needs CAP_NET_ADMIN in the initial user namespace. Without it, Docker cannot add services either.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    now.insert(overlay, BalancerTable::new());
+                }
                 Err(error) => {
                     failure = Some(format!("{}: {}", netns.display(), with_causes(&error)));
                 }
             }
         }
-        let is_same = *tables == now && self.ipvs_failure == failure;
-        (*tables, self.ipvs_failure) = (now, failure);
+        let is_same = self.tables == now && self.table_failure == failure;
+        self.tables = now;
+        self.table_failure = failure;
         is_same
     }
 
-    /// Renews the lease if the tables of IPVS are as before. Returns false if the programs need more than that.
+    /// Renews the lease if the balancers' tables are as before. Returns false if the programs need more than that.
     fn renew(&mut self) -> bool {
-        self.read_ipvs()
+        self.read_tables()
             && self.programs.as_mut().is_some_and(|it| it.set_lease(Some(LEASE_DURATION)).is_ok())
     }
 
     fn serve(&mut self, snapshot: &Snapshot) -> VipsStatus {
         self.peers.is_incomplete = false;
         if !std::mem::take(&mut self.has_lease) {
-            self.read_ipvs();
+            self.read_tables();
         }
         // Until the snapshot is complete, the programs of an earlier agent stay.
         let Some(seen) = self.seen.as_ref().filter(|_| snapshot.synced) else {
             return VipsStatus::Unused;
         };
         let wanted = has_docker_vips(snapshot);
-        let failed = if self.ipvs.is_some() { VipsStatus::Failed } else { VipsStatus::Lost };
+        let failed = if self.balancer.is_some() { VipsStatus::Failed } else { VipsStatus::Lost };
         let status = match seen {
             // Load the programs before the first container exists, because its first connection
             // needs them.
             Seen::Containers(containers) if wanted => {
                 let containers = containers.clone();
                 return match self.program(snapshot, &containers) {
-                    Ok(()) if self.ipvs.is_some() => {
+                    Ok(()) if self.balancer.is_some() => {
                         self.has_lease = true;
                         let served = self.programmed.iter().flat_map(|(vips, ..)| vips.keys());
                         VipsStatus::Beside {
                             served: served.copied().collect(),
-                            failure: self.ipvs_failure.clone(),
+                            failure: self.table_failure.clone(),
                         }
                     }
                     Ok(()) => VipsStatus::Served,
@@ -328,7 +350,7 @@ impl Server {
                 };
             }
             Seen::Hidden(reason) if wanted => return failed(reason.clone()),
-            Seen::Ipvs if wanted => VipsStatus::Docker,
+            Seen::LeftToDocker if wanted => VipsStatus::Docker,
             _ => VipsStatus::Unused,
         };
         self.programs = None;
@@ -336,11 +358,11 @@ impl Server {
         clean(&self.pins).err().map_or(status, failed)
     }
 
-    /// Moves the connected UDP sockets of the addresses that IPVS does not serve. Returns the reason of a failure.
+    /// Moves the connected UDP sockets of the addresses that Docker does not serve. Returns the reason of a failure.
     fn redirect_sockets(&mut self) -> Option<String> {
         let Seen::Containers(containers) = self.seen.as_ref()? else { return None };
         let mut vips = self.programmed.as_ref()?.0.clone();
-        vips.retain(|vip, _| self.ipvs.is_none() || self.unleased.contains(vip));
+        vips.retain(|vip, _| self.balancer.is_none() || self.unleased.contains(vip));
         let is_needed = !vips.is_empty();
         self.redirects.update(Some(self.programs.as_ref()?), containers, vips).filter(|_| is_needed)
     }
@@ -400,13 +422,13 @@ impl Server {
             inside.insert(cookie, overlays.clone());
         }
         let overlays = inside.values().flatten().copied().collect();
-        let mut vips = self.peers.vips(snapshot, &overlays, self.ipvs.as_ref());
-        if self.ipvs.is_some() && self.choice == VipChoice::Auto {
+        let mut vips = self.peers.vips(snapshot, &overlays, self.balancer.map(|_| &self.tables));
+        if self.balancer.is_some() && self.choice == VipChoice::Auto {
             vips.retain(|vip, _| self.unleased.contains(vip));
         }
         let wanted = (vips, inside, self.unleased.clone());
         let lease =
-            self.ipvs.is_some().then(|| LEASE_DURATION.saturating_sub(self.read_at.elapsed()));
+            self.balancer.is_some().then(|| LEASE_DURATION.saturating_sub(self.read_at.elapsed()));
         if self.programmed.as_ref() == Some(&wanted) {
             return programs.set_lease(lease).map_err(failed);
         }

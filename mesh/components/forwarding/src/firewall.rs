@@ -21,7 +21,7 @@ use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
 use portolan_relay::Relay;
 
-use crate::ipvs::has_ipvs;
+use crate::balancer::has_ipvs;
 
 /// The bridge of containers to which Docker forwards a Swarm's published ports.
 const GATEWAY_BRIDGE: &str = "docker_gwbridge";

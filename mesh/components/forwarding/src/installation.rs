@@ -7,7 +7,7 @@ use portolan_config::Config;
 use portolan_model::{Protocol, with_causes};
 use portolan_netfilter::Watch;
 
-pub use crate::ipvs::has_ipvs;
+pub use crate::balancer::has_ipvs;
 use crate::{fast_path::pins, firewall::Watcher, gate};
 
 /// The port of Swarm's own gossip, which the nodes of a working Swarm let through.

@@ -3,13 +3,13 @@
 //!
 //! The planes and the overlay themselves are other crates. This component drives them, and reports on them.
 
+mod balancer;
 mod connections;
 mod docker_vips;
 mod fast_path;
 mod firewall;
 mod gate;
 pub mod installation;
-mod ipvs;
 mod mailbox;
 mod metrics;
 pub mod overlay;
@@ -33,6 +33,7 @@ use portolan_model::{Snapshot, TaskId};
 use sandboxes::Sandboxes;
 use tokio::sync::watch;
 
+pub use balancer::engine_balancer;
 pub use connections::LostTasks;
 pub use docker_vips::{TASK as VIPS_TASK, VipsStatus, clean as clean_vips};
 pub use fast_path::FastPathStatus;
@@ -76,7 +77,7 @@ impl Forwarding {
         let (stopping, stopping_tasks) = watch::channel(BTreeSet::new());
         if inputs.docker.is_some() {
             let task = stopping_tasks::follow(inputs.clone(), stopping, tasks.ends());
-            tasks.add("the IPVS weight updater", task);
+            tasks.add("the search for stopping tasks", task);
             tasks.add(
                 VIPS_TASK,
                 docker_vips::follow(

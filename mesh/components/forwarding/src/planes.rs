@@ -18,7 +18,7 @@ use portolan_config::Config;
 use portolan_ebpf::{Counter, Names};
 use portolan_firewall::{Family, Firewall};
 use portolan_model::{Protocol, Snapshot};
-use portolan_netfilter::Watch;
+use portolan_netfilter::{Reading, Watch};
 use portolan_overlay::Looks;
 use portolan_plane::{
     AllowLists, BanList, ClientStats, EnginePorts, FlowView, Frontend, FrontendStatus, PlaneKind,
@@ -58,6 +58,7 @@ enum Request {
     ConfirmBans(oneshot::Sender<Result<(), String>>),
     Stats(oneshot::Sender<PlanesStats>),
     Flows(FlowFilter, oneshot::Sender<Vec<ServiceFlow>>),
+    Rules(oneshot::Sender<Arc<Reading>>),
     Compare(oneshot::Sender<Vec<String>>),
     Passages(Instant, oneshot::Sender<Passages>),
     TakeDown(oneshot::Sender<Result<(), String>>),
@@ -236,6 +237,11 @@ impl PlaneHandle {
     pub async fn flows(&self, filter: FlowFilter) -> Vec<ServiceFlow> {
         let answer = self.mailbox.ask(|reply| Request::Flows(filter, reply)).await;
         answer.unwrap_or_default()
+    }
+
+    /// Returns the last reading of the node's firewall rules, or `None` if the thread has stopped.
+    pub async fn rules(&self) -> Option<Arc<Reading>> {
+        self.mailbox.ask(Request::Rules).await
     }
 
     /// Returns the differences between the eBPF maps and what the fast path was told.

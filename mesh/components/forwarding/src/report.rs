@@ -84,7 +84,7 @@ impl Report<'_> {
                     .any(|it| it.service.lists_callers() && !it.service.docker_vips.is_empty()) =>
             {
                 let observed = format!(
-                    "services with `from` refuse this node's containers, because IPVS replaces their addresses and Portolan cannot bypass it: {reason}"
+                    "services with `from` refuse this node's containers, because Docker's balancer replaces their addresses and Portolan cannot bypass it: {reason}"
                 );
                 Some(
                     Problem::new(Code::DockerNamesUnserved, "docker", observed)
@@ -95,7 +95,7 @@ impl Report<'_> {
                 Code::DockerVipsLeftToIpvs,
                 "docker",
                 format!(
-                    "IPVS serves the virtual addresses, although docker_vips is set to always: {reason}"
+                    "Docker's balancer serves the virtual addresses, although docker_vips is set to always: {reason}"
                 ),
             )),
             VipsStatus::Unused
@@ -115,7 +115,7 @@ impl Report<'_> {
             return None;
         };
         let observed = format!(
-            "the agent cannot read a network's IPVS table, so stopping tasks of services that set `from` may still get connections, and IPVS serves the network's other services: {reason}"
+            "the agent cannot read a network's balancer, so stopping tasks of services that set `from` may still get connections, and Docker serves the network's other services: {reason}"
         );
         Some(Problem::new(Code::DockerVipsLeftToIpvs, "docker", observed).remedy("fix the cause"))
     }

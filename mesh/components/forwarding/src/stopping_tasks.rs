@@ -1,12 +1,13 @@
 //! Finds the tasks of this node that Docker is about to stop.
 //!
-//! Docker sets a task's weight in IPVS to 0, and sends the stop signal two seconds later. Only the signal causes an event, and
-//! by then a server that exits immediately has cut its requests. So a thread polls the weights.
+//! Docker takes a task out of its balancer, and sends the stop signal two seconds later. Only the signal causes an event, and
+//! by then a server that exits immediately has cut its requests. So a thread polls the balancers. A manager's API shows the
+//! task's desired state, but has no event for it either, and a worker would depend on the manager's agent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::Ipv4Addr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -14,7 +15,7 @@ use anyhow::Context;
 use base::{Inputs, publish};
 use portolan_docker::{DesiredTask, EngineView, Origin};
 use portolan_model::{Snapshot, TaskId, TaskState};
-use portolan_overlay::{IpvsWeights, is_missing_netns};
+use portolan_overlay::{BalancerWatch, ingress_balancer, is_missing_netns, network_balancer};
 use sandboxes::DockerNamespaces;
 use tokio::{
     sync::{oneshot, watch},
@@ -22,14 +23,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::ipvs::has_ipvs;
+use crate::balancer::engine_balancer;
 
 /// Of Docker's two seconds, this leaves one for the last request, and the rest for gossip and the planes.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The longest pause while there is no task to watch.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of characters of a network's ID in the name of its balancer's namespace.
-const SHORT_NETWORK_ID: usize = 9;
 
 /// The tasks to watch, by their balancer's namespace and their address there.
 type Watched = BTreeMap<PathBuf, BTreeMap<Ipv4Addr, TaskId>>;
@@ -42,7 +41,7 @@ pub(crate) async fn follow(
 ) -> anyhow::Result<()> {
     let (end, ended) = oneshot::channel();
     let cancelled = ends.clone();
-    base::spawn(c"ipvs-weights", move || {
+    base::spawn(c"stopping-tasks", move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let work = cancelled.run_until_cancelled(poll(inputs, &stopping));
         // The agent does not wait for a thread that hangs in the kernel.
@@ -58,20 +57,23 @@ pub(crate) async fn follow(
 
 async fn poll(inputs: Inputs, stopping: &watch::Sender<BTreeSet<TaskId>>) {
     let Inputs { mut snapshots, docker: Some(engine), .. } = inputs else { return };
-    let mut balancers: BTreeMap<PathBuf, IpvsWeights> = BTreeMap::new();
+    let mut balancers: BTreeMap<PathBuf, BalancerWatch> = BTreeMap::new();
     let mut has_failed = false;
     loop {
         let next = Instant::now() + POLL_INTERVAL;
         let snapshot = snapshots.borrow_and_update().clone();
-        let watched = watched_tasks(&engine.borrow(), &snapshot);
+        let view = engine.borrow().clone();
+        let kind = engine_balancer(&view.firewall());
+        let watched = if kind.is_some() { watched_tasks(&view, &snapshot) } else { Watched::new() };
         drop(snapshot);
         balancers.retain(|path, _| watched.contains_key(path));
 
         let mut found = BTreeSet::new();
         let mut failure = None;
         for (path, tasks) in &watched {
+            let Some(kind) = kind else { break };
             let addresses = tasks.keys().copied().collect();
-            match balancers.entry(path.clone()).or_default().withdrawn(path, &addresses) {
+            match balancers.entry(path.clone()).or_default().withdrawn((kind, path), &addresses) {
                 Ok(withdrawn) => {
                     found.extend(withdrawn.iter().filter_map(|ip| tasks.get(ip)).cloned());
                 }
@@ -82,7 +84,7 @@ async fn poll(inputs: Inputs, stopping: &watch::Sender<BTreeSet<TaskId>>) {
         }
         publish(stopping, found);
         if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
-            tracing::warn!(%error, "cannot read Docker's IPVS table, so a stopping task gets clients until its stop signal");
+            tracing::warn!(%error, "cannot read Docker's balancer, so a stopping task gets clients until its stop signal");
         }
         has_failed = failure.is_some();
 
@@ -97,7 +99,7 @@ async fn poll(inputs: Inputs, stopping: &watch::Sender<BTreeSet<TaskId>>) {
 /// Returns the Swarm's tasks on this node to which the planes may send clients.
 fn watched_tasks(engine: &EngineView, snapshot: &Snapshot) -> Watched {
     let mut watched = Watched::new();
-    let Some(known) = engine.known.as_deref().filter(|_| has_ipvs()) else { return watched };
+    let Some(known) = engine.known.as_deref() else { return watched };
     let namespaces = DockerNamespaces::of(Some(known));
 
     for task in known.wanted.tasks.iter().filter(|task| task.origin == Origin::Swarm) {
@@ -106,22 +108,19 @@ fn watched_tasks(engine: &EngineView, snapshot: &Snapshot) -> Watched {
         // A task stays here after its signal, so that it does not return to the rotation for a moment.
         if is_routed
             && task.state != TaskState::Starting
-            && let Some((name, address)) = balancer(task)
+            && let Some((path, address)) = balancer(namespaces.dir(), task)
         {
-            watched
-                .entry(namespaces.dir().join(name))
-                .or_default()
-                .insert(address, task.id.clone());
+            watched.entry(path).or_default().insert(address, task.id.clone());
         }
     }
     watched
 }
 
-/// Returns the name of a balancer that has the task, and the task's address there.
-fn balancer(task: &DesiredTask) -> Option<(String, Ipv4Addr)> {
+/// Returns the namespace of a balancer that has the task, and the task's address there.
+fn balancer(dir: &Path, task: &DesiredTask) -> Option<(PathBuf, Ipv4Addr)> {
     if let Some(address) = task.mesh_address {
-        return Some(("ingress_sbox".to_owned(), address));
+        return Some((ingress_balancer(dir), address));
     }
     let endpoint = task.docker.first()?;
-    Some((format!("lb_{}", endpoint.network.get(..SHORT_NETWORK_ID)?), endpoint.ip))
+    Some((network_balancer(dir, &endpoint.network), endpoint.ip))
 }

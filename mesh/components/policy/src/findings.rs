@@ -103,7 +103,7 @@ pub(crate) fn of_sandbox(
             DECLARATION_TIMEOUT,
         ),
         _ if state.is_behind_ipvs => {
-            let observed = "`from` refuses all calls by name, because Portolan is not currently serving its service, and IPVS hides the callers";
+            let observed = "`from` refuses all calls by name, because Portolan is not currently serving its service, and Docker's balancer hides the callers";
             let remedy = "start an agent on a manager, and fix the service's other problems; in the meantime, callers can connect to `tasks.NAME`";
             (problem(Code::RulesMissCallers, observed).remedy(remedy), START_TIMEOUT)
         }

@@ -29,21 +29,22 @@ impl DockerNamespaces {
 
     /// Lists the engine's files in the directory. Podman shares `/run/netns` with other programs.
     pub fn files(&self) -> io::Result<BTreeSet<PathBuf>> {
-        let is_foreign = |file: &fs::DirEntry| {
-            self.0.ends_with("run/netns")
-                && !file.file_name().as_encoded_bytes().starts_with(b"netns-")
+        let is_excluded = |file: &fs::DirEntry| {
+            let is_shared = self.0.ends_with("run/netns");
+            file.file_type().is_ok_and(|kind| kind.is_dir())
+                || is_shared && !file.file_name().as_encoded_bytes().starts_with(b"netns-")
         };
         match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
             files => files?
-                .filter(|it| !it.as_ref().is_ok_and(is_foreign))
+                .filter(|it| !it.as_ref().is_ok_and(is_excluded))
                 .map(|it| Ok(it?.path()))
                 .collect(),
         }
     }
 
-    /// Finds the containers on Docker's overlay networks by their links, each with the first ten characters of its networks'
-    /// ids. This enters namespaces, and blocks.
+    /// Finds the containers on Docker's overlay networks by their links, each with the start of its networks' ids. This
+    /// enters namespaces, and blocks.
     pub fn on_overlays(&self) -> io::Result<BTreeMap<PathBuf, BTreeSet<String>>> {
         on_docker_overlays(&self.0)
     }

@@ -8,7 +8,9 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use portolan_docker::{EngineLink, EngineView, NamedContainer, NetnsLocation};
+use portolan_docker::{
+    EngineLink, EngineView, NamedContainer, NetnsLocation, observed::FirewallBackend,
+};
 use portolan_model::{
     Container, NetworkContext, PortBindings, Restrictions, Rules, Scope, Snapshot, Subnet, TaskId,
     Workload,
@@ -36,6 +38,8 @@ pub struct Inventory {
     pub is_complete: bool,
     /// True if the engine answers all requests. Otherwise a sandbox may lack one of its containers.
     pub is_current: bool,
+    /// The engine's firewall back end, or the default while that is unknown.
+    pub firewall: FirewallBackend,
 }
 
 impl Inventory {
@@ -191,6 +195,7 @@ impl Scanner {
             all: Arc::new(all),
             is_complete: engine.is_none() || known.is_some(),
             is_current: engine.is_none_or(|it| it.link == EngineLink::Up) && early.is_empty(),
+            firewall: engine.map(EngineView::firewall).unwrap_or_default(),
         };
         self.retry_at = inventory.has_failures().then(|| now + RETRY_DELAY);
         inventory

@@ -27,6 +27,7 @@ use inventory::Scanner;
 pub use docker::{DockerNamespaces, list_engine};
 pub use inventory::{Inventory, OtherTasks, Sandbox};
 pub use netns::{Netns, NetnsError, enter, locate};
+pub use restarts::has_own_cgroup;
 
 /// The name of the task that writes the component's file.
 pub const SAVING_TASK: &str = "the list of containers";

@@ -1,12 +1,12 @@
 //! The containers that dockerd starts by their restart policy. It answers no request until all of them run, which takes
 //! seconds. So a node with rules remembers its containers, and finds their new processes by their cgroups.
 
-use std::{cmp::Reverse, collections::BTreeMap, fs, path::Path};
+use std::{cmp::Reverse, collections::BTreeMap, fs, os::unix::fs::MetadataExt, path::Path};
 
 use ipnetwork::IpNetwork;
 use portolan_docker::{NamedContainer, NetnsLocation};
 use portolan_model::{Container, NetworkContext, PortBindings, Restrictions, Subnet, TaskId};
-use portolan_overlay::{NetnsRef, processes};
+use portolan_overlay::{NetnsRef, processes, visible_netns};
 
 use crate::netns::{Netns, enter};
 
@@ -115,6 +115,21 @@ fn running(processes: &Path) -> BTreeMap<TaskId, u32> {
         Some((Reverse((pids.clone().count(), pids.next_back() != Some("1"), pid)), id))
     });
     all.collect::<BTreeMap<_, _>>().into_iter().map(|(Reverse((.., pid)), id)| (id, pid)).collect()
+}
+
+/// Returns whether a running container's cgroup has its id, or `None` if this process cannot see the container's.
+pub fn has_own_cgroup(container: &portolan_docker::observed::Container) -> Option<bool> {
+    let process = processes().join(container.pid.to_string());
+    // In another PID namespace, the number belongs to another process.
+    let inode = |path: &Path| fs::metadata(visible_netns(path)).ok().map(|file| file.ino());
+    if inode(&process.join("ns/net"))? != inode(container.sandbox.as_ref()?)? {
+        return None;
+    }
+
+    // A container may move its first process to a cgroup below its own.
+    let cgroups = fs::read_to_string(process.join("cgroup")).ok()?;
+    let mut ids = cgroups.split(['/', '\n']).filter_map(container_of);
+    Some(ids.any(|id| container.id.starts_with(id.as_str())))
 }
 
 /// Reads the short id of a container from a cgroup such as `/docker/ID` or `/system.slice/docker-ID.scope`. The cgroups below

@@ -12,7 +12,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Deserializer};
 
-use super::{DockerNetwork, Engine, Swarm, time::unix_ms};
+use super::{DockerNetwork, Engine, FirewallBackend, Swarm, time::unix_ms};
 
 pub(super) use container::{Inspected, Summary};
 pub(super) use swarm::{Node, Service, Task};
@@ -24,6 +24,24 @@ pub(super) struct Info {
     server_version: String,
     security_options: Vec<String>,
     swarm: SwarmInfo,
+    firewall_backend: Firewall,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct Firewall {
+    driver: String,
+}
+
+impl From<Firewall> for FirewallBackend {
+    fn from(firewall: Firewall) -> Self {
+        // The name may have a suffix, as in `iptables+firewalld`.
+        match firewall.driver.split('+').next() {
+            Some("" | "iptables") => Self::Iptables,
+            Some("nftables") => Self::Nftables,
+            _ => Self::Other(firewall.driver),
+        }
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -36,6 +54,13 @@ struct SwarmInfo {
     control_available: bool,
     error: String,
     remote_managers: Vec<Manager>,
+    cluster: Cluster,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+struct Cluster {
+    data_path_port: u16,
 }
 
 #[derive(Deserialize, Default)]
@@ -52,10 +77,12 @@ impl From<Info> for Engine {
             name: info.name,
             version: info.server_version,
             is_rootless: info.security_options.iter().any(|option| option == "name=rootless"),
+            firewall: info.firewall_backend.into(),
             swarm: within.then(|| Swarm {
                 address: address(&swarm.node_addr),
                 manager: swarm.control_available,
                 managers: swarm.remote_managers.iter().filter_map(|m| address(&m.addr)).collect(),
+                data_path_port: Some(swarm.cluster.data_path_port).filter(|port| *port != 0),
                 node_id: swarm.node_id,
                 state: swarm.local_node_state,
                 error: swarm.error,

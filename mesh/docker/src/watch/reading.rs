@@ -132,7 +132,7 @@ async fn until(at: Option<Instant>) {
 
 async fn put(client: &Client, asked: &Asked, node: &str) -> Answer {
     match &asked.question {
-        Question::Engine => client.get("/info").await,
+        Question::Engine => client.info().await,
         Question::Role => client.swarm_networks().await,
         Question::Networks => client.get("/networks").await,
         Question::Services => client.get("/services?status=true").await,

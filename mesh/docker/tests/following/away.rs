@@ -79,6 +79,8 @@ async fn an_engine_of_later_years_is_spoken_to_in_the_oldest_version_that_it_kno
     fake.state().engine["version"]["MinAPIVersion"] = json!("1.44");
     let _followed = Followed::new(&fake.socket());
     fake.asked_more("/v1.44/events", 0).await;
+    // Earlier versions leave out the firewall back end.
+    fake.asked_more("/v1.49/info", 0).await;
 }
 
 #[tokio::test]

@@ -151,6 +151,10 @@ impl<'a> Filter<'a> {
         // Block lists would skip the networks of these addresses.
         let addresses = record.addresses.iter().take(Node::MAX_WORKER_ADDRESSES);
         node.addresses = addresses.map(|it| it.ip().into()).collect();
+        // Other nodes would encrypt that port instead of Docker's.
+        if let Some(encryption) = &mut node.encryption {
+            encryption.swarm_port = None;
+        }
         let settings = |it: Encryption| (it.setting, it.docker.map(|docker| docker.setting));
         let agrees = |other: &Owner| {
             other

@@ -49,6 +49,8 @@ fn node(node: usize, setting: Setting, claimed_ms: u64) -> Node {
         address: Some(address),
         key: Some([node as u8; 32]),
         docker: Some(docker),
+        // Forgeries have no claim.
+        swarm_port: (claimed_ms == 0).then_some(7789),
         ..Encryption::default()
     };
     let json = serde_json::json!({
@@ -185,7 +187,7 @@ fn of_others(snapshot: &Snapshot) -> String {
         snapshot.tasks.values().filter(|it| is_other(&it.node)).collect::<Vec<_>>(),
         snapshot.nodes.iter().filter(|it| is_other(it.0)).collect::<Vec<_>>(),
         snapshot.tunnel_ends().into_iter().filter(|it| is_other(&it.0)).collect::<Vec<_>>(),
-        (snapshot.encryption(), snapshot.docker_setting()),
+        (snapshot.encryption(), snapshot.docker_setting(), snapshot.swarm_ports()),
     );
     format!("{all:#?}")
 }

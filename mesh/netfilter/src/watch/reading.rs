@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use portolan_firewall::{Family, Rules, Translation};
+use portolan_firewall::{DockerRules, Family, Rules, Translation};
 
 use crate::{
     Error, fingerprint, nft,
@@ -68,6 +68,16 @@ impl Reading {
         self.errors.values().map(|error| format!(
             "cannot read the node's firewall rules, so published ports may be open even if a rule closes them: {error}"
         ))
+    }
+
+    /// Returns what Docker has written with its iptables back end.
+    pub fn docker_in_iptables(&self) -> DockerRules {
+        DockerRules::in_iptables(&self.rules, self.iptables().map(|(_, output)| output))
+    }
+
+    /// Returns what Docker has written with its nftables back end.
+    pub fn docker_in_nftables(&self) -> DockerRules {
+        DockerRules::in_nft(&self.rules, self.outputs.get(NFT).map_or("", |output| output))
     }
 
     /// Returns the output of each back end of iptables, with the program that changes its rules.

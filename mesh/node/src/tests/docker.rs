@@ -75,6 +75,7 @@ pub(super) fn hear_from(node: &mut Node, engine: Option<&str>, wanted: DesiredSt
         error: String::new(),
         address: None,
         managers: Vec::new(),
+        data_path_port: None,
     });
     let observed =
         Observed { engine: Engine { swarm, ..Engine::default() }, ..Observed::default() };

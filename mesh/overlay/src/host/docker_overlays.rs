@@ -9,7 +9,7 @@ use std::{
 
 use ipnetwork::Ipv4Network;
 
-use super::{docker_balancers::is_docker_balancer, docker_sandboxes::networks};
+use super::docker_sandboxes::{is_docker_balancer, networks};
 use crate::{
     netlink::{
         Kind, Netlink, NetlinkError,
@@ -23,35 +23,59 @@ const IPSEC: u32 = 26;
 /// The bytes that WireGuard adds between IPv4 addresses.
 const WIREGUARD: u32 = 60;
 
-/// The VXLAN links of Docker's overlay networks on this node.
+/// The links of Docker's overlay networks on this node, by the start of each network's id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DockerLinks {
-    /// Their UDP port, or `None` if there is no such link.
-    pub port: Option<u16>,
+pub struct DockerLinks(pub BTreeMap<String, OverlayLinks>);
+
+/// The contents of one overlay network's namespace.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OverlayLinks {
+    /// The UDP ports of its VXLAN links.
+    pub ports: BTreeSet<u16>,
     /// The addresses of the nodes to which they send.
     pub remotes: BTreeSet<IpAddr>,
-    /// The IPv4 subnets, by the start of each network's id.
-    subnets: BTreeMap<String, Vec<Ipv4Network>>,
+    /// The IPv4 subnets of its bridges.
+    pub subnets: Vec<Ipv4Network>,
+}
+
+impl OverlayLinks {
+    fn read(netlink: &mut Netlink) -> Result<Self, NetlinkError> {
+        let ports = netlink.links()?.into_iter().filter_map(|link| match link.kind {
+            Kind::Vxlan { port, .. } => Some(port),
+            _ => None,
+        });
+        let subnets = netlink.addresses()?.into_iter().filter_map(|address| match address.ip {
+            IpAddr::V4(ip) if !ip.is_loopback() => Ipv4Network::new(ip, address.prefix).ok(),
+            _ => None,
+        });
+        Ok(Self {
+            ports: ports.collect(),
+            remotes: netlink.vxlan_remotes()?.into_iter().collect(),
+            subnets: subnets.collect(),
+        })
+    }
 }
 
 impl DockerLinks {
-    /// Reads the namespaces in a directory. Leaves out the networks that end meanwhile.
+    /// Reads the namespaces in a directory. Leaves out the networks that cannot be read, so compare the result with the API.
     pub fn read(dir: &Path) -> Self {
-        let mut all = Self::default();
-        for (id, mut netlink) in networks(dir) {
-            let ports = netlink.links().into_iter().flatten().find_map(|link| match link.kind {
-                Kind::Vxlan { port, .. } => Some(port),
-                _ => None,
-            });
-            all.port = all.port.or(ports);
-            all.remotes.extend(netlink.vxlan_remotes().unwrap_or_default());
-            let subnets = netlink.addresses().into_iter().flatten().filter_map(|it| match it.ip {
-                IpAddr::V4(ip) if !ip.is_loopback() => Ipv4Network::new(ip, it.prefix).ok(),
-                _ => None,
-            });
-            all.subnets.insert(id, subnets.collect());
-        }
-        all
+        let read = |(id, mut netlink)| Some((id, OverlayLinks::read(&mut netlink).ok()?));
+        Self(networks(dir).filter_map(read).collect())
+    }
+
+    /// Returns the links of the network with this id.
+    pub fn of(&self, network: &str) -> Option<&OverlayLinks> {
+        self.0.iter().find(|(start, _)| network.starts_with(*start)).map(|(_, links)| links)
+    }
+
+    /// Returns the UDP ports of all VXLAN links.
+    pub fn ports(&self) -> BTreeSet<u16> {
+        self.0.values().flat_map(|links| &links.ports).copied().collect()
+    }
+
+    /// Returns the addresses of the nodes to which any of them sends.
+    pub fn remotes(&self) -> BTreeSet<IpAddr> {
+        self.0.values().flat_map(|links| &links.remotes).copied().collect()
     }
 
     /// Gives the containers routes with which their packets fit into `mtu`, or with `None` removes them. The links keep their
@@ -67,8 +91,8 @@ impl DockerLinks {
         let mut done = Ok(());
         // A balancer needs no routes, because both ends of its connections offer smaller segments.
         for (path, on) in containers.into_iter().filter(|(it, _)| !is_docker_balancer(it)) {
-            let subnets: Vec<_> =
-                on.iter().filter_map(|id| self.subnets.get(id)).flatten().collect();
+            let networks = on.iter().filter_map(|id| self.0.get(id));
+            let subnets: Vec<_> = networks.flat_map(|links| &links.subnets).collect();
             // The container may have ended.
             let inside = Netns::open(&NetnsRef::Path(path.clone())).and_then(|it| it.netlink());
             let Some(inside) = if_present(inside).transpose() else { continue };

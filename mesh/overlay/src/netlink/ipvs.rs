@@ -22,9 +22,6 @@ const DESTINATION_ADDRESS: u16 = 1;
 const DESTINATION_WEIGHT: u16 = 4;
 const IPV4: [u8; 2] = (libc::AF_INET as u16).to_ne_bytes();
 
-/// The addresses to which IPVS sends new connections, for each of its services.
-pub type IpvsTable = Vec<BTreeSet<Ipv4Addr>>;
-
 /// A socket for IPVS in one network namespace.
 #[derive(Debug)]
 pub(crate) struct Ipvs {
@@ -69,8 +66,8 @@ impl Ipvs {
     }
 }
 
-/// Reads the table in the namespace of the calling thread.
-pub(crate) fn read_table() -> io::Result<IpvsTable> {
+/// Returns the addresses to which IPVS sends new connections in the calling thread's namespace, for each of its services.
+pub(crate) fn read_table() -> io::Result<Vec<BTreeSet<Ipv4Addr>>> {
     let ipvs = Ipvs::open()?;
     let active = |service: &IpvsService| {
         let destinations = ipvs.destinations(service)?.into_iter();

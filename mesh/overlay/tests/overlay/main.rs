@@ -12,6 +12,7 @@ mod attach;
 mod clear_text;
 mod cluster;
 mod delivery;
+mod docker;
 mod ipv6;
 mod isolation;
 mod lifecycle;

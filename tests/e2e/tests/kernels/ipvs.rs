@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fs, net::Ipv4Addr};
 
 use anyhow::{Result, ensure};
-use portolan_overlay::ipvs_tables;
+use portolan_overlay::Balancer;
 use portolan_testbed::{Lab, require};
 
 use crate::swarm::load_ipvs;
@@ -28,7 +28,8 @@ fn each_balancer_lists_all_its_tasks_that_have_a_weight() -> Result<()> {
         netns.run(["sh", "-c", &format!("ipvsadm --restore <{}", file.display())])?;
     }
     for (network, netns) in &balancers {
-        let mut tables = ipvs_tables(vec![((), &netns.path()), ((), &netns.dir().join("gone"))]);
+        let mut tables =
+            Balancer::Ipvs.tables(vec![((), &netns.path()), ((), &netns.dir().join("gone"))]);
         ensure!(tables.len() == 1, "{tables:?}");
         let mut found = tables.remove(0).1?;
         found.sort();

@@ -2,6 +2,7 @@ use std::{cell::Cell, io};
 
 use portolan_docker::{EngineState, LabelPolicy, Observed, observed::read};
 use portolan_model::{DockerPart, Encryption};
+use portolan_overlay::OverlayLinks;
 use serde_json::json;
 
 use super::*;
@@ -11,12 +12,13 @@ const END: Vtep = Vtep { address: std::net::Ipv4Addr::new(10, 77, 0, 1), port: 4
 #[derive(Default)]
 struct FakeKernel {
     fails: bool,
+    links: DockerLinks,
     mtu: Cell<Option<u32>>,
 }
 
 impl Kernel for FakeKernel {
     fn links(&self) -> DockerLinks {
-        DockerLinks::default()
+        self.links.clone()
     }
 
     fn set_mtu(&self, _: &DockerLinks, mtu: Option<u32>) -> io::Result<()> {
@@ -59,11 +61,60 @@ fn engine_at(address: &str) -> EngineView {
     EngineView { link: EngineLink::Up, known: Some(Arc::new(EngineState { observed, wanted })) }
 }
 
+fn scanner() -> Scanner {
+    Scanner { is_engine_understood: true, ..Scanner::new(Instant::now()) }
+}
+
+/// Returns the port that a worker without a saved end finds.
+fn port(of_links: &[u16], of_manager: Option<u16>, has_container: bool) -> Option<u16> {
+    let mut snapshot = sealed();
+    for node in snapshot.nodes.values_mut().map(Arc::make_mut) {
+        let encryption = node.encryption.get_or_insert_default();
+        match &mut encryption.docker {
+            Some(part) => part.end = None,
+            None => encryption.swarm_port = of_manager,
+        }
+    }
+
+    let mut engine = engine_at("10.77.0.1");
+    let observed = &mut Arc::make_mut(engine.known.as_mut().unwrap()).observed;
+    observed.networks.push(read(json!({"Id": "n0", "Driver": "overlay"})).unwrap());
+    let container = json!({
+        "Id": "c", "State": {"Status": "running", "Running": true},
+        "NetworkSettings": {"Networks": {"back": {"NetworkID": "n0"}}},
+    });
+    observed.containers.extend(has_container.then(|| read(container).unwrap()));
+
+    let links = of_links.iter().enumerate().map(|(number, port)| {
+        (format!("n{number}"), OverlayLinks { ports: [*port].into(), ..OverlayLinks::default() })
+    });
+    let kernel = FakeKernel { links: DockerLinks(links.collect()), ..FakeKernel::default() };
+    scanner().scan(&kernel, &snapshot, &engine, 1390).end.map(|end| end.unwrap().port)
+}
+
+#[test]
+fn the_port_is_never_a_guess() {
+    for has_container in [false, true] {
+        for of_manager in [None, Some(7789)] {
+            assert_eq!(port(&[7789, 7789], of_manager, has_container), Some(7789));
+            assert_eq!(port(&[7789, 4789], of_manager, has_container), None);
+            // Without its links, a container's node knows neither its address nor its peers.
+            assert_eq!(port(&[], of_manager, has_container), of_manager.filter(|_| !has_container));
+        }
+        assert_eq!(port(&[4789], Some(7789), has_container), None);
+    }
+}
+
+#[test]
+fn an_engine_that_is_not_understood_leaves_the_end_unknown() {
+    let mut scanner = Scanner::new(Instant::now());
+    let scan = scanner.scan(&FakeKernel::default(), &sealed(), &engine_at("10.77.0.1"), 1390);
+    assert_eq!(scan.end, None);
+}
+
 #[test]
 fn a_missing_engine_leaves_the_nodes_end_unknown_and_so_encrypted() {
-    let end = |engine| {
-        Scanner::new(Instant::now()).scan(&FakeKernel::default(), &sealed(), &engine, 1390).end
-    };
+    let end = |engine| scanner().scan(&FakeKernel::default(), &sealed(), &engine, 1390).end;
     for link in [EngineLink::Absent("no socket".into()), EngineLink::Down("refused".into())] {
         assert_eq!(end(EngineView { link, known: None }), None);
     }

@@ -4,12 +4,16 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use portolan_api::{Code, Problem};
 use portolan_model::{
-    Deployment, DockerGoal, DockerPhase, DockerUnfit, Node, NodeId, NodeState, Snapshot,
+    Deployment, DockerGoal, DockerPart, DockerPhase, DockerUnfit, Node, NodeId, NodeState, Snapshot,
 };
 
 use super::{Report, is_public};
 
 const TURN_ON: &str = "run `portolan encryption on --docker`";
+/// The reason why a node has neither an end nor an obstacle.
+pub(crate) const UNREAD: &str = "its agent cannot read Docker's networks";
+const OTHER_PORT: &str = "its agent and another node's disagree on the Swarm's data path port";
+const UPGRADE: &str = "upgrade all agents, and run `portolan status` on that node";
 
 impl Report<'_> {
     /// Returns true if the operator has turned on the encryption of Docker's networks.
@@ -150,6 +154,15 @@ fn why_plain(
             "activate the node, or start its agent",
         );
     }
+    let is_unread = |part: DockerPart| {
+        part.setting.goal == DockerGoal::On && part.end.is_none() && part.unfit.is_none()
+    };
+    if node.docker_part().is_some_and(is_unread) {
+        return (UNREAD, "run `portolan status` on that node");
+    }
+    if has_other_port(snapshot, node) {
+        return (OTHER_PORT, UPGRADE);
+    }
     node.docker_part().and_then(|part| unfit(part.unfit?)).unwrap_or((
         "the switch has not finished, for example because the tunnel to some node is down",
         "run `portolan encryption` on both nodes to check the tunnel",
@@ -184,10 +197,27 @@ pub(crate) fn unfit_nodes(snapshot: &Snapshot, is_complete: bool) -> Vec<String>
             Some(format!("node {}: {cause}; {remedy}", node.name))
         })
         .collect();
+    lines.extend(nodes_with_other_ports(snapshot));
     if is_complete && lines.is_empty() && parts().all(|(_, part)| part.end.is_none()) {
         lines.push("no node is in a Docker Swarm; omit --docker".to_owned());
     }
     lines
+}
+
+/// Names the nodes that would encrypt another port than Docker's. An agent of 0.8 assumes the default if it finds no link.
+pub(crate) fn nodes_with_other_ports(snapshot: &Snapshot) -> Vec<String> {
+    let nodes = snapshot.nodes.values().filter(|node| has_other_port(snapshot, node));
+    nodes.map(|node| format!("node {}: {OTHER_PORT}; {UPGRADE}", node.name)).collect()
+}
+
+/// Compares a node's port with those of the managers. If they report none, it is compared with this node's.
+fn has_other_port(snapshot: &Snapshot, node: &Node) -> bool {
+    let Some(end) = node.docker_part().and_then(|part| part.end) else { return false };
+    let mut ports = snapshot.swarm_ports();
+    if ports.is_empty() {
+        ports.extend(snapshot.own_docker_part().end.map(|own| own.port));
+    }
+    !ports.is_empty() && !ports.contains(&end.port)
 }
 
 #[cfg(test)]

@@ -6,10 +6,11 @@ use portolan_model::{DockerGoal, DockerPart, DockerPhase, DockerSetting, Node, S
 use tokio::time::timeout;
 
 use super::{CONFIRM_TIMEOUT, Cluster, LISTED, OVERTAKEN, SwitchError, absentees, unchanged};
-use crate::report::docker::unfit_nodes;
+use crate::report::docker::{UNREAD, nodes_with_other_ports, unfit_nodes};
 
 /// The longest wait for all nodes to pass their phases. Each may first wait for a handshake.
 const PHASES_TIMEOUT: Duration = Duration::from_mins(1);
+const UNFINISHED: &str = "it has not finished the switch";
 
 /// Asks the nodes whether they can, runs `tunnel` to turn the overlay's encryption on, and then switches.
 pub(super) async fn turn_on(
@@ -26,7 +27,7 @@ pub(super) async fn turn_on(
         let survey = advance(cluster, setting.next(DockerGoal::Survey)).await?;
         let has_answered = |part: DockerPart| part.end.is_some() || part.unfit.is_some();
         let late = laggards(cluster, survey, has_answered, CONFIRM_TIMEOUT).await?;
-        let mut obstacles = lines(&late, "its agent cannot read Docker's networks");
+        let mut obstacles = lines(&late, UNREAD);
         obstacles.extend(unfit_nodes(&cluster.inputs().snapshot(), late.is_empty()));
         let done = if obstacles.is_empty() { tunnel.await } else { Err(unchanged(obstacles)) };
         let goal = if done.is_ok() { DockerGoal::On } else { before };
@@ -34,7 +35,9 @@ pub(super) async fn turn_on(
         done?;
     }
     let is_done = |part: DockerPart| part.unfit.is_some() || part.refuses_all;
-    finished("on", &laggards(cluster, setting, is_done, PHASES_TIMEOUT).await?)
+    let mut errors = lines(&laggards(cluster, setting, is_done, PHASES_TIMEOUT).await?, UNFINISHED);
+    errors.extend(nodes_with_other_ports(&cluster.inputs().snapshot()));
+    finished("on", errors)
 }
 
 /// `force` overrides the nodes that are away, and does not fail for those that are late.
@@ -54,7 +57,7 @@ pub(super) async fn turn_off(cluster: &impl Cluster, force: bool) -> Result<(), 
     let setting = advance(cluster, snapshot.docker_setting().next(DockerGoal::Off)).await?;
     let is_done = |part: DockerPart| part.phase == DockerPhase::Plain;
     let late = laggards(cluster, setting, is_done, CONFIRM_TIMEOUT).await?;
-    if force { Ok(()) } else { finished("off", &late) }
+    if force { Ok(()) } else { finished("off", lines(&late, UNFINISHED)) }
 }
 
 async fn advance(
@@ -85,8 +88,7 @@ async fn laggards(
     Ok(late(&snapshot))
 }
 
-fn finished(state: &str, late: &[String]) -> Result<(), SwitchError> {
-    let mut errors = lines(late, "it has not finished the switch");
+fn finished(state: &str, mut errors: Vec<String>) -> Result<(), SwitchError> {
     if errors.is_empty() {
         return Ok(());
     }

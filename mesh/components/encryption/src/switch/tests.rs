@@ -17,6 +17,8 @@ enum Fault {
     Hangs,
     EngineIsSilent,
     BehindNat,
+    /// The node has an agent of 0.8 that cannot find Docker's links.
+    GuessesPort,
 }
 
 struct FakeCluster {
@@ -100,10 +102,12 @@ impl Cluster for FakeCluster {
         self.update_nodes(|own, fault| {
             let is_sealed = setting.goal == DockerGoal::On && fault != Fault::Hangs;
             let has_end = !matches!(fault, Fault::EngineIsSilent | Fault::BehindNat);
+            let port = if fault == Fault::GuessesPort { 4789 } else { 7789 };
+            own.swarm_port = Some(7789);
             own.docker = Some(DockerPart {
                 setting,
                 phase: if is_sealed { DockerPhase::Sealed } else { DockerPhase::Plain },
-                end: has_end.then_some(Vtep { address: [10, 77, 0, 1].into(), port: 4789 }),
+                end: has_end.then_some(Vtep { address: [10, 77, 0, 1].into(), port }),
                 unfit: (fault == Fault::BehindNat).then_some(DockerUnfit::Translated),
                 refuses_all: is_sealed,
             });
@@ -147,7 +151,7 @@ async fn a_failed_trial_changes_nothing_in_either_direction() {
 #[tokio::test(start_paused = true)]
 async fn dockers_networks_stay_as_they_are_if_a_node_cannot_follow() {
     let cluster = FakeCluster::new();
-    for fault in [Fault::EngineIsSilent, Fault::BehindNat, Fault::NoWireGuard] {
+    for fault in [Fault::EngineIsSilent, Fault::BehindNat, Fault::GuessesPort, Fault::NoWireGuard] {
         cluster.refused("on --docker", fault).await;
     }
     cluster.run("on --docker", Fault::None).await.unwrap();

@@ -8,11 +8,11 @@ use std::{
 
 use portolan_ebpf::{DockerOverlay, VipTasks};
 use portolan_model::{Service, ServiceId, ServiceView, SideTask, Snapshot, TaskView};
-use portolan_overlay::IpvsTable;
+use portolan_overlay::BalancerTable;
 
 type ByOverlay = BTreeMap<DockerOverlay, BTreeSet<IpAddr>>;
 /// The tables of Docker's balancers on this node.
-pub(super) type Balancers = BTreeMap<DockerOverlay, IpvsTable>;
+pub(super) type Balancers = BTreeMap<DockerOverlay, BalancerTable>;
 /// A task with its address on one network.
 type Backend<'a> = (&'a TaskView, Ipv4Addr);
 
@@ -36,13 +36,13 @@ impl Peers {
         &mut self,
         snapshot: &Snapshot,
         overlays: &BTreeSet<DockerOverlay>,
-        ipvs: Option<&Balancers>,
+        tables: Option<&Balancers>,
     ) -> VipTasks {
-        let chosen = self.known.as_ref().map(|known| vips(snapshot, overlays, known, ipvs));
+        let chosen = self.known.as_ref().map(|known| vips(snapshot, overlays, known, tables));
         let chosen = chosen.filter(|(_, is_incomplete)| !is_incomplete).unwrap_or_else(|| {
             let read = portolan_overlay::docker_peers(&self.sandboxes).into_iter();
             let read = read.filter_map(|(id, peers)| Some((DockerOverlay::of_id(&id)?, peers)));
-            vips(snapshot, overlays, self.known.insert(read.collect()), ipvs)
+            vips(snapshot, overlays, self.known.insert(read.collect()), tables)
         });
         self.is_incomplete = chosen.1;
         chosen.0
@@ -50,12 +50,12 @@ impl Peers {
 }
 
 /// Chooses first among the tasks with a way. An address without tasks refuses connections, and one that is missing is left to
-/// IPVS. Also returns true if a way would change the choice.
+/// Docker. Also returns true if a way would change the choice.
 fn vips(
     snapshot: &Snapshot,
     overlays: &BTreeSet<DockerOverlay>,
     peers: &ByOverlay,
-    ipvs: Option<&Balancers>,
+    tables: Option<&Balancers>,
 ) -> (VipTasks, bool) {
     let (mut vips, mut is_incomplete) = (VipTasks::new(), false);
     for view in snapshot.services.values() {
@@ -70,7 +70,7 @@ fn vips(
                     Some((view, view.task.docker.iter().find(|at| at.network == vip.network)?.ip))
                 });
                 let tasks: Vec<Backend> = tasks.collect();
-                let Some(balancers) = ipvs else { return tasks };
+                let Some(balancers) = tables else { return tasks };
                 let is_needed = service.lists_callers();
                 let used =
                     balancers.get(&overlay).map(|it| confirmed(tasks.clone(), it, is_needed));
@@ -79,8 +79,8 @@ fn vips(
                 if !is_needed || is_used { used.unwrap_or_default() } else { tasks }
             };
             let mut tasks = tasks_of(&service.id);
-            // While IPVS has tasks of the service that no agent reports, it has to go on serving the address.
-            if ipvs.is_none() || !tasks.is_empty() {
+            // While the balancer has tasks of the service that no agent reports, it has to go on serving the address.
+            if tables.is_none() || !tasks.is_empty() {
                 tasks.extend(view.links.canaries.iter().flat_map(|(id, _)| tasks_of(id)));
             }
             let best = |tasks: &[Backend]| shared_out(snapshot, view, tasks);
@@ -91,7 +91,7 @@ fn vips(
             });
             let reached = best(&tasks);
             is_incomplete |= reached != all;
-            if ipvs.is_none() || !all.is_empty() {
+            if tables.is_none() || !all.is_empty() {
                 vips.insert((overlay, vip.ip), if reached.is_empty() { all } else { reached });
             }
         }
@@ -99,11 +99,11 @@ fn vips(
     (vips, is_incomplete)
 }
 
-/// Returns those tasks of a service to which IPVS sends connections too. Returns none if IPVS has one that no agent reports,
-/// unless it cannot take over (`is_needed`). IPVS knows a service only by a mark, so its tasks identify it.
+/// Returns those tasks of a service to which Docker's balancer sends connections too. Returns none if it has one that no agent
+/// reports, unless it cannot take over (`is_needed`). IPVS knows a service only by a mark, so its tasks identify it.
 fn confirmed<'a>(
     mut tasks: Vec<Backend<'a>>,
-    table: &IpvsTable,
+    table: &BalancerTable,
     is_needed: bool,
 ) -> Vec<Backend<'a>> {
     // In some containers IPVS exists, and refuses Docker.

@@ -23,7 +23,7 @@ use super::{
     CanaryTasks, Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log,
 };
 use crate::{
-    fast_path::FastPath, firewall, gate::Gate, ipvs::has_ipvs, mailbox::Inbox,
+    balancer::has_ipvs, fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox,
     overlay::OverlayStatus, overload::Overload,
 };
 
@@ -242,6 +242,7 @@ impl Worker {
             Request::ConfirmBans(reply) => drop(reply.send(self.apply_bans())),
             Request::Clients(reply) => drop(reply.send(self.clients())),
             Request::Flows(filter, reply) => drop(reply.send(self.flows(&filter))),
+            Request::Rules(reply) => drop(reply.send(Arc::clone(self.firewall.reader.reading()))),
             Request::Compare(reply) => drop(reply.send(self.differences())),
             Request::Passages(since, reply) => {
                 let passages = self.planes.fast_path_mut().map(|it| it.passages(since.elapsed()));

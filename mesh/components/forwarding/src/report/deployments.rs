@@ -65,7 +65,7 @@ impl Report<'_> {
             && matches!(self.status.docker_vips, VipsStatus::Docker | VipsStatus::Failed(_))
         {
             gaps.push((
-                "calls by name on Docker's networks, which IPVS balances on this node".to_owned(),
+                "calls by name on Docker's networks, which Docker balances on this node".to_owned(),
                 "set `docker_vips = \"always\"` (docs/swarm.md)",
             ));
         }

@@ -31,8 +31,16 @@ impl Report<'_> {
         let links = self.links_without_gate(status, with_ipv6);
         // Without forwarding no rule's clients can take the gate.
         let rules = status.rules_without_gate(with_ipv6).filter(|_| links.is_none()).map(|rules| {
-            let server = if status.behind == Server::Plane(PlaneKind::Relay) { "the relay" } else { "Docker" };
-            format!("only {server} can serve clients that may match {rules}; put the rule in DOCKER-USER, without a container's address or bridge")
+            let server = if status.behind == Server::Plane(PlaneKind::Relay) {
+                "the relay"
+            } else {
+                "Docker"
+            };
+            let chain = self.cx.firewall_backend().user_chain();
+            format!(
+                "only {server} can serve clients that may match {rules}; \
+                 put the rule in {chain}, without a container's address or bridge"
+            )
         });
         let reasons: Vec<String> = [tasks, links, rules].into_iter().flatten().collect();
         (!reasons.is_empty()).then(|| reasons.join("; "))

@@ -238,6 +238,7 @@ impl World {
             all: Arc::new(self.tasks.values().cloned().collect()),
             is_complete: true,
             is_current: true,
+            ..Inventory::default()
         };
         self.status = self.enforcer.step(&self.kernel, &self.snapshot(), &inventory, self.now);
     }

@@ -313,6 +313,7 @@ impl Agents {
             all: Arc::new(listed.collect()),
             is_complete: answer.is_some(),
             is_current: answer.is_some_and(|(_, is_current)| is_current),
+            ..Inventory::default()
         };
         let is_synced = cluster == Cluster::Synced;
         let planes = PlanesStatus { is_synced, has_ipvs: true, ..PlanesStatus::default() };
