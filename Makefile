@@ -127,6 +127,12 @@ DOCKER_SUITE ?= forky
 TEST_DOCKER ?= installed
 # Prints the directories to put before the PATH, or nothing for the installed Docker.
 DOCKER_PATH = tests/docker-path '$(TEST_DOCKER)' $(or $(CARGO_TARGET_DIR),target)/docker $(DOCKER_SUITE)
+# The engines' firewall back end: `iptables`, or `nftables`, with which a Swarm needs Docker 29.10.
+TEST_FIREWALL ?= iptables
+export PORTOLAN_TEST_FIREWALL = $(TEST_FIREWALL)
+ifeq ($(filter iptables nftables,$(TEST_FIREWALL)),)
+$(error TEST_FIREWALL is '$(TEST_FIREWALL)': use iptables or nftables)
+endif
 
 .PHONY: test-docker test-swarm
 test-docker: ## Test Docker, a Swarm and Podman; TEST_DOCKER=newest or =FOLDER takes another Docker
@@ -291,7 +297,8 @@ lint: ## Check format, clippy, docs and scripts
 	shellcheck -x deploy/image deploy/image-files deploy/install.sh deploy/licences deploy/make-image deploy/packages \
 	    deploy/package/* tests/machines/disk tests/machines/init tests/machines/run tests/arm64/*
 	shellcheck .ci/format-c .ci/list-flaky .ci/run .ci/stages bench/run deploy/hetzner-address tests/debian.sh \
-	    tests/changed tests/docker-path tests/fetch-debian tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick
+	    tests/changed tests/docker-path tests/fetch-debian tests/fetch-docker tests/fetch-engines tests/fetch-nft tests/quick \
+	    tests/with-recent-nft
 	shellcheck -x -P SCRIPTDIR tests/parity/run tests/parity/servers/*/start tests/parity/servers/*/ask
 	.ci/format-c
 	$(CARGO) fmt --all --check
@@ -308,12 +315,15 @@ ONLY ?=
 TESTS_AT_ONCE = $$(($$(nproc) + 2))
 # The first kernel with the fast path is 5.15.
 NO_FAST_PATH := $(shell uname -r | awk -F. '$$1 * 1000 + $$2 < 5015 { print "--profile no-fast-path" }')
+# The tests are built outside this wrapper, which may bring another C library.
+WITH_NFT = $(if $(filter nftables,$(TEST_FIREWALL)),tests/with-recent-nft $(NFT_DIR))
 .PHONY: nextest
 nextest: build
 	@[ -z '$(NO_FAST_PATH)' ] || echo "Linux $$(uname -r) has no fast path: the tests that need it are left out." >&2
 	@docker=$$($(DOCKER_PATH)) || exit; PATH=$${docker:+$$docker:}$$PATH; \
 	$(CARGO) nextest --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-nextest --version $(NEXTEST_VERSION) || exit; \
-	set -x; NEXTEST_TEST_THREADS=$(TESTS_AT_ONCE) exec $(CARGO) nextest run --locked $(NO_FAST_PATH) $(TESTS) $(ONLY)
+	$(if $(WITH_NFT),$(CARGO) nextest run --locked --no-run $(TESTS) || exit;) \
+	set -x; NEXTEST_TEST_THREADS=$(TESTS_AT_ONCE) exec $(WITH_NFT) $(CARGO) nextest run --locked $(NO_FAST_PATH) $(TESTS) $(ONLY)
 
 .PHONY: docs
 docs: ## Generate docs/commands.md from the program's help, and the sample of all metrics

@@ -117,6 +117,8 @@ pub struct Cluster {
     // Dropped first, so that agents are killed before their namespaces are removed.
     members: Vec<Member>,
     options: Options,
+    /// The nodes whose engine the test makes differ from what the agent assumes.
+    altered_engines: Vec<usize>,
     /// The client's machine.
     pub client: Node,
     /// The lab of all machines.
@@ -199,7 +201,7 @@ impl Cluster {
             machine,
         });
         let members = members.collect();
-        let cluster = Self { members, options, client, lab };
+        let cluster = Self { members, options, altered_engines: Vec::new(), client, lab };
         for i in 0..cluster.members.len() {
             cluster.write_key(i, &"6b".repeat(32))?;
         }
@@ -370,6 +372,7 @@ impl Cluster {
 
     /// Kills a node's agent, as a crash would.
     pub fn kill_agent(&mut self, node: usize) -> Result<()> {
+        self.refuse_false_alarm(node)?;
         let mut agent = self.members[node].agent.take().context("no agent")?;
         agent.kill()?;
         Ok(())
@@ -377,6 +380,7 @@ impl Cluster {
 
     /// Stops a node's agent with SIGTERM, as an operator would.
     pub fn stop_agent(&mut self, node: usize, within: Duration) -> Result<()> {
+        self.refuse_false_alarm(node)?;
         let mut agent = self.members[node].agent.take().context("no agent")?;
         agent.terminate(within)?;
         Ok(())

@@ -32,6 +32,7 @@ mod podman;
 pub mod reboot;
 pub mod replay;
 mod shared;
+pub mod stopping_tasks;
 pub mod stream;
 pub mod transcript;
 pub mod trial;

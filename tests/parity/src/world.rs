@@ -4,7 +4,6 @@ use std::{
     collections::BTreeSet,
     io::{BufRead, BufReader, Write},
     net::{IpAddr, SocketAddr, TcpStream},
-    path::Path,
     time::Duration,
 };
 
@@ -78,7 +77,7 @@ impl World {
             Ok((networks.balancers.len() == NODES).then_some(networks))
         })?;
 
-        let has_ipvs = Path::new("/proc/net/ip_vs").exists();
+        let has_ipvs = portolan_testbed::Engine::has_balancer();
         let phase = Phase::DockerAlone;
         let world = Self { neighbours, cluster, workloads, networks, phase, has_ipvs };
         world.deploy(Workload::create)?;

@@ -3,6 +3,7 @@
 mod cgroup;
 mod image;
 
+use std::env;
 use std::ffi::OsStr;
 use std::fs;
 use std::net::Ipv4Addr;
@@ -21,6 +22,9 @@ use crate::{Lab, Node, wait_until};
 const START: Duration = Duration::from_secs(20);
 const STOP: Duration = Duration::from_secs(30);
 const COMMAND: Duration = Duration::from_secs(30);
+
+/// The variable that gives all engines a `--firewall-backend`.
+const FIREWALL: &str = "PORTOLAN_TEST_FIREWALL";
 
 const CONTAINERD_PID: &str = "/run/docker/containerd/containerd.pid";
 
@@ -60,6 +64,16 @@ pub struct Engine {
 impl Engine {
     /// An image of busybox, with all its commands in `/bin`.
     pub const IMAGE: &str = "busybox:testbed";
+
+    /// Returns true if the engines have the `nftables` back end, as with `make test-docker TEST_FIREWALL=nftables`.
+    pub fn uses_nftables() -> bool {
+        env::var_os(FIREWALL).is_some_and(|name| name == "nftables")
+    }
+
+    /// Returns true if Swarm's own mesh and virtual addresses work on this machine.
+    pub fn has_balancer() -> bool {
+        Self::uses_nftables() || Path::new("/proc/net/ip_vs").exists()
+    }
 
     /// Starts an engine on a node. Waits until it answers.
     ///
@@ -253,6 +267,9 @@ impl Engine {
             .args(["--cgroup-parent", &self.containers.path()])
             // dockerd starts itself several times for each container. Collecting garbage would be a quarter of that.
             .env("GOGC", "400");
+        if Self::uses_nftables() {
+            self.select_nftables(&mut command)?;
+        }
         let daemon = self.node.spawn(&mut command)?;
         wait_until(START, "the engine answers", || {
             if !daemon.is_running() {
@@ -264,6 +281,14 @@ impl Engine {
         .and_then(|answers| answers.then_some(()).context("dockerd has ended"))
         .map_err(|error| error.context(daemon.log_tail()))?;
         self.daemon = Some(daemon);
+        Ok(())
+    }
+
+    fn select_nftables(&self, dockerd: &mut Command) -> Result<()> {
+        // This back end leaves forwarding to the operator.
+        self.node.set_sysctl("net.ipv4.ip_forward", "1")?;
+        self.node.set_sysctl("net.ipv6.conf.all.forwarding", "1")?;
+        dockerd.args(["--firewall-backend", "nftables"]);
         Ok(())
     }
 

@@ -34,6 +34,23 @@ impl Cluster {
         }
     }
 
+    /// Allows a node's agent to report `engine_not_understood`, which otherwise fails the test.
+    pub fn expect_altered_engine(&mut self, node: usize) {
+        self.altered_engines.push(node);
+    }
+
+    /// Fails if an agent has reported that code. So every test with an engine is also one against false alarms.
+    pub(super) fn refuse_false_alarm(&self, node: usize) -> Result<()> {
+        let is_watched = self.engine(node).is_ok() && !self.altered_engines.contains(&node);
+        let Some(agent) = self.members[node].agent.as_ref().filter(|_| is_watched) else {
+            return Ok(());
+        };
+        let log = agent.log_text()?;
+        let alarm = log.lines().find(|line| line.contains("engine_not_understood"));
+        ensure!(alarm.is_none(), "n{}: a false alarm: {alarm:?}", node + 1);
+        Ok(())
+    }
+
     /// Loads the tests' images into every engine: `web:blue` and `web:green`, whose pages contain their colour, and
     /// `redis:7`.
     pub fn load_images(&self) -> Result<()> {
@@ -118,6 +135,13 @@ impl Cluster {
     /// Like [`Cluster::docker`], with any exit status.
     pub fn try_docker(&self, node: usize, line: &str) -> Result<Output> {
         self.engine(node)?.docker_output(&words(line))
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        let checked = (0..self.len()).try_for_each(|node| self.refuse_false_alarm(node));
+        assert!(checked.is_ok() || std::thread::panicking(), "{checked:?}");
     }
 }
 

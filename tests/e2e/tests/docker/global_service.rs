@@ -148,8 +148,10 @@ fn one_command_installs_upgrades_and_removes_the_service_under_load() -> Result<
     }
 
     let printed = sh(manager, "/usr/local/bin/portolan swarm uninstall")?;
-    let has_ipvs = std::fs::exists("/proc/net/ip_vs")?;
-    ensure!(printed.contains("IPVS is not loaded on n1") != has_ipvs, "{printed}");
+    ensure!(
+        printed.contains("IPVS is not loaded on n1") != portolan_testbed::Engine::has_balancer(),
+        "{printed}"
+    );
     engines.into_iter().try_for_each(installation::is_clean)?;
     ensure!(cluster.ask(meshed, Protocol::Tcp)?.contains("mesh"), "the port is not given back");
     steady.stop()?.without_failures().map(drop)

@@ -6,6 +6,7 @@
 
 mod allow_list;
 mod answered;
+mod assumptions;
 mod bans;
 mod behind_proxy;
 mod delivery;
@@ -59,6 +60,7 @@ fn a_swarm_is_followed() -> Result<()> {
 fn a_swarm_changes_under_load() -> Result<()> {
     Shared::new(|| start("load", 3, Machines::Swarm, Plane::Ebpf))
         .check(updates::an_update_and_its_rollback_lose_no_request)
+        .check(portolan_e2e::stopping_tasks::finish_their_requests)
         .check(tasks_end::a_killed_task_is_missed_for_a_moment_only)
         .check(tasks_end::an_ill_task_gets_no_request)
         .check(tasks_end::a_drained_node_loses_no_request)

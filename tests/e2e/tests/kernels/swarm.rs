@@ -98,6 +98,16 @@ fn held_clients_do_not_fall_through_to_swarms_mesh() -> Result<()> {
     portolan_e2e::one_replica::loses_no_client(&cluster, 10, Duration::from_secs(80))
 }
 
+#[test]
+#[ignore = "needs a kernel with IPVS: `make test-kernels` runs it on one"]
+fn a_server_that_exits_immediately_cuts_no_request() -> Result<()> {
+    load_ipvs()?;
+    let options = Options::nodes(1).on(Machines::Swarm).plane(Plane::Ebpf);
+    let mut cluster = Cluster::start("stopping", options)?;
+    cluster.load_images()?;
+    portolan_e2e::stopping_tasks::finish_their_requests(&mut cluster)
+}
+
 /// Docker 29.8 needs the socket of a port, and has its rule in the chain `DOCKER`.
 fn is_taken_over_from_docker_29_8(cluster: &Cluster) -> Result<()> {
     let node = cluster.node(0);
