@@ -21,6 +21,7 @@
 //! This crate does not choose VNIs, slices and addresses (`portolan_model::claims` does), does not serve published
 //! ports and VIPs (the planes do), and does not talk to other nodes.
 
+mod abort;
 mod alias;
 mod config;
 mod error;
@@ -37,6 +38,7 @@ mod packet_filter;
 mod packet_sizes;
 mod probe;
 mod repair;
+mod socket_table;
 mod sysctl;
 mod tasks;
 mod tunnel;

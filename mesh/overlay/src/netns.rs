@@ -7,20 +7,19 @@ use std::{
     fmt,
     fs::File,
     io,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
     os::fd::{AsFd, BorrowedFd},
     path::{Path, PathBuf},
     thread,
 };
 
-use netlink_sys::{Socket, protocols::NETLINK_SOCK_DIAG};
 use portolan_netfilter::Table;
 use rustix::{
     fs::fstat,
     thread::{LinkNameSpaceType, move_into_link_name_space},
 };
 
-use crate::netlink::{Netlink, sock_diag};
+use crate::{abort::abort, netlink::Netlink};
 
 /// The path of the machine's `/proc` in a container. The container's own `/proc` shows only the container's
 /// processes.
@@ -47,17 +46,18 @@ pub(crate) fn if_present<T>(opened: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Aborts the connections to these addresses in a namespace, or in that of the calling thread. Their processes get
-/// `ECONNABORTED`. Returns their number.
+/// `ECONNABORTED` or `ECONNRESET`. Returns their number.
 ///
 /// # Errors
-/// Fails if the namespace is gone, or if the kernel was built without `CONFIG_INET_DIAG_DESTROY`.
+/// Fails if the namespace is gone, or if some connections may still be open.
 pub fn abort_connections(
     inside: Option<&NetnsRef>,
     peers: &BTreeSet<Ipv4Addr>,
 ) -> io::Result<usize> {
-    let open = || Socket::new(NETLINK_SOCK_DIAG);
-    let socket = inside.map_or_else(open, |at| Netns::open(at)?.run(open))?;
-    sock_diag::abort_to_peers(&socket, peers)
+    let work = || {
+        abort(|connection| matches!(connection.peer.ip(), IpAddr::V4(ip) if peers.contains(&ip)))
+    };
+    inside.map_or_else(work, |at| Netns::open(at)?.run(work))
 }
 
 /// A reference to a network namespace.

@@ -255,7 +255,7 @@ codes! {
     RulesUnknown = "rules_unknown", Warning, Text, "make sure that this node and a manager have agents in the same cluster";
     RulesOutdated = "rules_outdated", Warning, Text, "`portolan problems` shows whether an agent is missing; otherwise restart the container, or recreate its service (docs/edge-cases.md)";
     RuleMatchesNobody = "rule_matches_nobody", Warning, Text, "use the name that `portolan map` shows; aliases and domains do not work";
-    UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "check that the kernel has the udp_diag module, or restart the senders after an update";
+    UdpSocketsNotMoved = "udp_sockets_not_moved", Warning, Text, "restart the senders after an update; the agent can move them only if the kernel was built with CONFIG_INET_UDP_DIAG";
     ServiceConflict = "service_conflict", Error, Text, "run `portolan explain SERVICE` for details";
     ServiceTasksFail = "service_tasks_fail", Error, Subject, "run `portolan explain SERVICE` for details";
     ServiceTasksUnreported = "service_tasks_unreported", Error, Subject, "`portolan nodes` lists the nodes with an agent";

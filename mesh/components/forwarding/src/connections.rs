@@ -47,7 +47,7 @@ impl<'a> LostTasks<'a> {
                         "aborted connections to tasks on a node that is down or has rebooted"
                     ),
                     Err(error) if netns.is_none() => {
-                        tracing::warn!(%error, "cannot abort local processes' connections to a node that is down; the kernel needs CONFIG_INET_DIAG_DESTROY");
+                        tracing::warn!(%error, "cannot abort local processes' connections to a node that is down");
                     }
                     // The task may have ended.
                     Err(error) => tracing::debug!(%error, "cannot abort the connections of a task"),

@@ -127,7 +127,7 @@ fn read(netns: &Netns, ports: &Ports, has_warned: &mut bool) -> Listeners {
         {
             tracing::warn!(
                 error,
-                "cannot tell if a task listens on IPv6; load the kernel module {protocol}_diag, or set `ipv6` for its service"
+                "cannot tell if a task listens on IPv6; set `ipv6` for its service"
             );
         }
         for port in ports.iter().filter(|port| port.0 == protocol) {

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4},
+    net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4},
 };
 
 use netlink_packet_core::NlasIterator;
@@ -59,43 +59,52 @@ pub struct ConnectedUdp {
 /// A socket's ports, addresses, link and cookie (`inet_diag_sockid`).
 type SocketId = [u8; 48];
 
-/// Aborts the connections to these addresses, in the namespace of a netlink socket. Returns their number.
-pub(crate) fn abort_to_peers(socket: &Socket, peers: &BTreeSet<Ipv4Addr>) -> io::Result<usize> {
-    abort_where(
-        socket,
-        |family, id| matches!(peer(family, id), Some(IpAddr::V4(ip)) if peers.contains(&ip)),
-    )
+/// A TCP connection in which a process waits for its peer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Connection {
+    pub(crate) cookie: u64,
+    pub(crate) local: SocketAddr,
+    pub(crate) peer: SocketAddr,
+    family: u8,
+    id: SocketId,
 }
 
-/// Aborts the connections with these cookies, in the namespace of a netlink socket. Returns their number.
-pub(crate) fn abort_sockets(socket: &Socket, cookies: &[u64]) -> io::Result<usize> {
-    abort_where(socket, |_, id| {
-        field(id, 40).is_some_and(|cookie| cookies.contains(&u64::from_ne_bytes(cookie)))
-    })
-}
-
-fn abort_where(socket: &Socket, is_selected: impl Fn(u8, &SocketId) -> bool) -> io::Result<usize> {
-    let mut aborted = 0;
+/// Lists the connections that can be aborted, in the namespace of a netlink socket.
+pub(crate) fn waiting_connections(socket: &Socket) -> io::Result<Vec<Connection>> {
+    let mut found = Vec::new();
     for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
-        let sockets = match ask(socket, (LIST, DUMP), family, &[0; 48]) {
+        let ids = match ask(socket, (LIST, DUMP), family, &[0; 48]) {
             // The kernel has no IPv6.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            sockets => sockets?,
-        };
-        for id in sockets.iter().filter(|id| is_selected(family, id)) {
-            match ask(socket, (DESTROY, ACK), family, id) {
-                Ok(_) => aborted += 1,
-                // The process has closed it meanwhile.
-                Err(error)
-                    if matches!(
-                        Errno::from_io_error(&error),
-                        Some(Errno::NOENT | Errno::STALE)
-                    ) => {}
-                Err(error) => return Err(error),
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && family == libc::AF_INET6 as u8 =>
+            {
+                continue;
             }
-        }
+            ids => ids?,
+        };
+        found.extend(ids.into_iter().filter_map(|id| {
+            let port = |at| field(&id, at).map(u16::from_be_bytes);
+            Some(Connection {
+                cookie: u64::from_ne_bytes(field(&id, 40)?),
+                local: SocketAddr::new(address(family, &id, 4)?, port(0)?),
+                peer: SocketAddr::new(peer(family, &id)?, port(2)?),
+                family,
+                id,
+            })
+        }));
     }
-    Ok(aborted)
+    Ok(found)
+}
+
+/// Aborts a connection. Returns false if its process has closed it in the meantime.
+pub(crate) fn destroy(socket: &Socket, connection: &Connection) -> io::Result<bool> {
+    match ask(socket, (DESTROY, ACK), connection.family, &connection.id) {
+        Ok(_) => Ok(true),
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::NOENT | Errno::STALE)) => {
+            Ok(false)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Lists the connections in the namespace of a netlink socket, except those on loopback.

@@ -18,11 +18,13 @@ use super::{
     udp_redirects::{self, RedirectTable, UdpRedirects},
 };
 use crate::{
+    abort::abort,
     netlink::{
         conntrack,
         sock_diag::{self, ConnectedUdp, TcpSocket},
     },
     netns::{Netns, NetnsRef},
+    socket_table,
 };
 
 /// An open network namespace that is not the node's. All methods block.
@@ -115,9 +117,9 @@ impl ContainerNetns {
     /// Aborts the TCP connections with these cookies. Returns their number.
     ///
     /// # Errors
-    /// The kernel was built without `CONFIG_INET_DIAG_DESTROY`.
+    /// Some of them may still be open.
     pub fn abort(&self, cookies: &[u64]) -> io::Result<usize> {
-        sock_diag::abort_sockets(&self.run(|| Socket::new(NETLINK_SOCK_DIAG))?, cookies)
+        self.run(|| abort(|connection| cookies.contains(&connection.cookie)))
     }
 
     /// Returns the packet filter for the container's rules, whether or not it exists.
@@ -189,9 +191,14 @@ impl ContainerNetns {
     /// Lists the addresses of the sockets that wait for clients.
     ///
     /// # Errors
-    /// The kernel lacks IPv6, or the module `tcp_diag` or `udp_diag`.
+    /// The kernel refuses.
     pub fn listeners(&self, protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
-        self.run(|| sock_diag::listeners(&Socket::new(NETLINK_SOCK_DIAG)?, protocol))
+        self.run(|| {
+            // Netlink is faster, but needs a module for each protocol. Raspberry Pi OS has none for UDP.
+            Socket::new(NETLINK_SOCK_DIAG)
+                .and_then(|socket| sock_diag::listeners(&socket, protocol))
+                .or_else(|_| socket_table::listeners(protocol))
+        })
     }
 
     /// Returns the redirects that [`RedirectTable::set`] has programmed.
