@@ -4,6 +4,9 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr, ops::RangeInclusive, slice};
 
+use ipnetwork::IpNetwork;
+use portolan_model::Protocol;
+
 use crate::{
     BackEnd, Clients, Family, GATE, Link, Rules,
     docker::{DOCKER_TABLE, DOCKER_USER, is_dockers},
@@ -65,9 +68,13 @@ impl Rules {
             self.bases(None, &[Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Output])
         {
             let known = for_tasks(base.hook, traffic);
+            let for_dns = for_resolver(base.hook, traffic);
             let is_own = |text: &String| {
                 let is_gates = text == FROM_GATE || text.ends_with(TO_GATE);
-                is_gates || known.contains(text) || EARLIER.contains(&text.as_str())
+                is_gates
+                    || known.contains(text)
+                    || for_dns.contains(text)
+                    || EARLIER.contains(&text.as_str())
             };
             let users = table.split_at_docker(base).map(|_| DOCKER_USER);
             for name in [base.chain.as_str()].into_iter().chain(users) {
@@ -82,7 +89,17 @@ impl Rules {
                 let mut wanted = Vec::new();
                 if let Some(networks) = &traffic.networks {
                     let end = chain.closed_to_tasks(networks);
-                    wanted.extend(known.iter().filter_map(|text| Some(chain.before(text, end?))));
+                    let dns_end = traffic.resolver.and_then(|ip| chain.closed_to_resolver(ip));
+                    // An exception of both kinds belongs before the earlier drop.
+                    for text in known.iter().chain(for_dns.iter().filter(|it| !known.contains(it)))
+                    {
+                        let ends = [
+                            end.filter(|_| known.contains(text)),
+                            dns_end.filter(|_| for_dns.contains(text)),
+                        ];
+                        let first = ends.into_iter().flatten().min();
+                        wanted.extend(first.map(|end| chain.before(text, end)));
+                    }
                     wanted.extend(chain.for_gate(self, traffic, networks));
                 }
                 edits.extend(chain.edit(wanted));
@@ -107,6 +124,26 @@ impl<'r> Chain<'r> {
             networks.iter().any(|one| applies(rule, "ptbr*", one) || applies(rule, "ptvx*", one))
         };
         // Only the fast path sends IPv6 to tasks, and its packets pass no chain.
+        self.closed_at(&relevant, &|_| false).filter(|_| self.table.filters(Family::V4))
+    }
+
+    /// Returns the place where the chain drops the node's own DNS queries, which go from the resolver's address to
+    /// itself. Its range is link-local by default, which Oracle Cloud and lists of bogus sources block. A rule that
+    /// names a port is meant for certain packets.
+    fn closed_to_resolver(&self, resolver: Ipv4Addr) -> Option<usize> {
+        let address: Clients = [IpNetwork::V4(resolver.into())].into_iter().collect();
+        let loopback = [Link { name: "lo".to_owned(), clients: address.clone() }];
+        let mut query = self.packet(Family::V4, &address, &loopback);
+        if self.base.hook != Hook::Output {
+            query.link = Some("lo");
+            query.onward = None;
+        }
+
+        let relevant = |rule: &Rule| {
+            [Protocol::Udp, Protocol::Tcp].into_iter().any(|protocol| {
+                rule.applies(&Packet { protocol: Some(protocol), ..query }, &address) == Holds::Yes
+            })
+        };
         self.closed_at(&relevant, &|_| false).filter(|_| self.table.filters(Family::V4))
     }
 
@@ -265,6 +302,18 @@ fn for_tasks(hook: Hook, traffic: &Traffic) -> Vec<String> {
     };
     let resolver = resolver.zip(traffic.resolver).map(|(option, ip)| format!("{option} {ip}/32"));
     links.iter().map(ToString::to_string).chain(resolver).collect()
+}
+
+/// Returns the conditions of the exceptions for the node's own DNS queries and their replies.
+fn for_resolver(hook: Hook, traffic: &Traffic) -> Vec<String> {
+    let Some(ip) = traffic.resolver else { return Vec::new() };
+    let options: &[&str] = match hook {
+        // Incoming packets get no exception by their source, which other hosts can forge.
+        Hook::Prerouting | Hook::Input => &["-d"],
+        Hook::Output => &["-s", "-d"],
+        Hook::Ingress | Hook::Forward => &[],
+    };
+    options.iter().map(|option| format!("{option} {ip}/32")).collect()
 }
 
 /// Returns the conditions of a rule that matches only links, or only one prefix.

@@ -39,6 +39,14 @@ pub(crate) const VIP_SOCKETS: VipSockets = VipSockets { port: 7070, reply_mark: 
 
 impl OverlayThread {
     pub(crate) fn start(node: &Node, underlay: IpAddr) -> Result<Self> {
+        Self::with_resolver_port(node, underlay, None)
+    }
+
+    pub(crate) fn with_resolver_port(
+        node: &Node,
+        underlay: IpAddr,
+        resolver_port: Option<u16>,
+    ) -> Result<Self> {
         let (jobs, todo) = mpsc::channel::<Job>();
         let (opened, is_open) = mpsc::channel();
         let netns = node.path();
@@ -54,7 +62,7 @@ impl OverlayThread {
                         underlay,
                         data_path_port: DEFAULT_PORT,
                         node_address: Some(NODE_ADDRESS),
-                        resolver_port: None,
+                        resolver_port,
                         public_address: None,
                         gossip_port: None,
                         vip_sockets: Some(VIP_SOCKETS),

@@ -24,6 +24,7 @@ mod path_mtu;
 mod plug;
 mod policy;
 mod reach;
+mod resolver;
 mod sockets;
 mod transfer;
 mod underlay;
