@@ -49,6 +49,7 @@ pub fn main() -> ExitCode {
         closed_ports: installation::closed_ports,
         release_ports: installation::release_ports,
         has_ipvs: installation::has_ipvs,
+        user_namespace_warning: installation::user_namespace_warning,
         probe_fast_path: installation::probe_fast_path,
         lacks_wireguard: || portolan_overlay::has_wireguard().is_ok_and(|has| !has),
         is_on_vpn: |ip| portolan_overlay::is_on_vpn(ip).is_ok_and(|is| is),

@@ -173,7 +173,10 @@ pub(super) fn relay(
     bans: impl FnOnce() -> std::sync::Arc<portolan_plane::BanList>,
 ) -> (std::io::Result<Relay>, PortLimit) {
     let open_files = portolan_relay::raise_open_files();
-    let relay_config = RelayConfig::with_max_connections(config.max_connections).within(open_files);
+    let relay_config = RelayConfig {
+        raw_replies: portolan_overlay::in_user_namespace(),
+        ..RelayConfig::with_max_connections(config.max_connections).within(open_files)
+    };
     if relay_config.tcp_connections < config.max_connections {
         tracing::warn!(
             open_files,

@@ -9,7 +9,7 @@ use std::{
 
 use portolan_api::Code;
 use portolan_command::{
-    configuration::configuration, failure::Failure, machine::ThisMachine, output::print,
+    Host, configuration::configuration, failure::Failure, machine::ThisMachine, output::print,
     table::shorten,
 };
 use portolan_config::DEFAULT_DNS_ADDRESS;
@@ -21,7 +21,7 @@ use crate::args::CheckArgs;
 const LISTED_SERVICES: usize = 5;
 
 /// Checks stack files, and the configuration if one is given or there are no stack files.
-pub(crate) fn check(socket: Option<String>, args: CheckArgs) -> Result<(), Failure> {
+pub(crate) fn check(host: &Host, socket: Option<String>, args: CheckArgs) -> Result<(), Failure> {
     let mut wrong = Vec::new();
     let mut good = String::new();
     let mut stacks = args.stacks;
@@ -34,6 +34,9 @@ pub(crate) fn check(socket: Option<String>, args: CheckArgs) -> Result<(), Failu
                     "configuration: ok, node {} at {}",
                     config.name, config.advertise
                 );
+                if let Some(warning) = (host.user_namespace_warning)(&config) {
+                    let _ = writeln!(good, "warning: {warning} ({})", warning.code);
+                }
                 stacks.extend(config.stacks);
                 dns_server = config.dns_address.unwrap_or(dns_server);
             }

@@ -57,7 +57,7 @@ pub fn main(agent: fn(Option<String>, AgentArgs) -> Result<(), Failure>, host: &
         Command::Agent(args) => agent(socket, args),
         Command::Leave(args) => leave::leave(host, socket, args),
         Command::Swarm(command) => portolan_installer::run(host, command),
-        Command::Check(args) => check::check(socket, args),
+        Command::Check(args) => check::check(host, socket, args),
         Command::Keygen(args) => keys::keygen(args.file.as_deref()),
         Command::Completion(args) => completion(args.shell),
         Command::Man(args) => manual(&args.dir),

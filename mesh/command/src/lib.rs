@@ -16,7 +16,7 @@ pub mod terminal;
 
 use std::{net::IpAddr, path::Path};
 
-use portolan_api::{ClosedPorts, EngineReport};
+use portolan_api::{ClosedPorts, EngineReport, Problem};
 use portolan_config::Config;
 
 /// The version of this build.
@@ -37,6 +37,8 @@ pub struct Host {
     pub release_ports: fn(&Config) -> Result<(), String>,
     /// Returns true if IPVS is loaded.
     pub has_ipvs: fn() -> bool,
+    /// Returns what an agent could not do here, if the node is a user namespace.
+    pub user_namespace_warning: fn(&Config) -> Option<Problem>,
     /// Loads the fast path's programs and removes them again. Returns why an agent would have no fast path.
     pub probe_fast_path: fn(&Config) -> Result<(), String>,
     /// Returns true if the kernel says that it has no WireGuard.

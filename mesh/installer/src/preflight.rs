@@ -251,6 +251,9 @@ fn sort<'a>(
                 for problem in &checked.engine_problems {
                     node.say(&format!("{}: {}", problem.code, problem.without_subject()));
                 }
+                if let Some(warning) = &checked.user_namespace_warning {
+                    node.say(&format!("warning: {warning}"));
+                }
                 plan.fit.push((node, checked));
                 continue;
             }

@@ -75,6 +75,8 @@ pub(super) struct Checked {
     pub(super) uses_nftables: bool,
     /// The errors that an agent would report, because it does not understand the engine.
     pub(super) engine_problems: Vec<Problem>,
+    /// What an agent cannot do because the node is a user namespace.
+    pub(super) user_namespace_warning: Option<String>,
     /// The reason why the node's kernel will run no fast path. Only a dry run finds out.
     pub(super) no_fast_path: Option<String>,
     /// True if the kernel has no WireGuard. Only a dry run finds out, because asking loads the module.
@@ -271,6 +273,8 @@ async fn check(
         encrypts_docker: encryption::covers_docker(&client).await,
         lacks_ipvs: !has_mesh,
         uses_nftables,
+        user_namespace_warning: (host.user_namespace_warning)(config)
+            .map(|warning| warning.without_subject()),
         no_fast_path: is_preview.then(|| (host.probe_fast_path)(config).err()).flatten(),
         lacks_wireguard: is_preview && (host.lacks_wireguard)(),
         is_on_vpn: own.is_some_and(host.is_on_vpn),

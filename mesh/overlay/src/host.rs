@@ -10,4 +10,5 @@ pub(crate) mod node_address;
 pub(crate) mod node_network;
 pub(crate) mod ranges;
 pub(crate) mod underlay;
+pub(crate) mod user_namespace;
 pub(crate) mod vpn;

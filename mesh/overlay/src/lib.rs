@@ -58,6 +58,7 @@ pub use crate::{
         },
         node_address::outside_addresses,
         node_network::NodeNetwork,
+        user_namespace::in_user_namespace,
         vpn::{has_wireguard, is_on_vpn},
     },
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},

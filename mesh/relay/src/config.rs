@@ -31,6 +31,8 @@ pub struct RelayConfig {
     pub pipes: usize,
     /// The number of threads for TCP connections.
     pub tcp_threads: usize,
+    /// True if no packet filter gives a detour's UDP replies the published port. They then leave through raw sockets.
+    pub raw_replies: bool,
 }
 
 impl Default for RelayConfig {
@@ -43,6 +45,7 @@ impl Default for RelayConfig {
             attempt_delay: Duration::from_millis(250),
             pipes: 256,
             tcp_threads: thread::available_parallelism().map_or(1, NonZero::get),
+            raw_replies: false,
         }
     }
 }

@@ -9,18 +9,14 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use nix::{libc, setsockopt_impl, sockopt_impl, sys::socket::setsockopt};
 use portolan_model::Protocol;
 use portolan_plane::{Frontend, OpError};
-use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::Socket;
 
-use crate::listener;
+use crate::{listener, path_mtu::fit_any_path};
 
 /// The mark of datagrams whose source port the packet filter has to replace by the published one: `ptdt` in ASCII.
 pub const DETOUR_MARK: u32 = 0x7074_6474;
-
-sockopt_impl!(Ipv6Mtu, SetOnly, libc::IPPROTO_IPV6, libc::IPV6_MTU, libc::c_int);
 
 /// The sockets at which the relay expects the packets for each published port: one of each IP version.
 pub type Detours = BTreeMap<(Protocol, u16), Vec<SocketAddr>>;
@@ -70,12 +66,7 @@ fn bind(ip: IpAddr, protocol: Protocol) -> io::Result<Socket> {
     }
     if protocol == Protocol::Udp {
         socket.set_mark(DETOUR_MARK)?;
-        // A router's "too big" names the published port, and does not reach this socket. So replies must fit any path.
-        if ip.is_ipv4() {
-            set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DONT)?;
-        } else {
-            setsockopt(&socket, Ipv6Mtu, &1280)?;
-        }
+        fit_any_path(&socket, ip)?;
     }
     Ok(socket)
 }

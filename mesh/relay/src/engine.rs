@@ -19,6 +19,7 @@ use crate::{
     icmp::IcmpLimiter,
     pool::{BUFFER, Buffers, Pipes},
     quarantine::Quarantine,
+    raw_udp::RawSockets,
     served::{Refusal, Served},
     sources::SourceRotation,
     workers::Workers,
@@ -44,6 +45,7 @@ pub(crate) struct Engine {
     pub(crate) clients: Arc<ClientTable>,
     pub(crate) source_rotation: SourceRotation,
     pub(crate) icmp_limiter: IcmpLimiter,
+    pub(crate) raw_sockets: RawSockets,
     /// The tokio tasks that read from listeners.
     pub(crate) listening: TaskTracker,
     /// The place for connections whose frontend closes. It is `None` unless the relay hands over.
@@ -70,6 +72,7 @@ impl Engine {
             bursts: Buffers::new(2 * BUFFER),
             source_rotation: SourceRotation::default(),
             icmp_limiter: IcmpLimiter::default(),
+            raw_sockets: RawSockets::default(),
             listening: TaskTracker::new(),
             parking: Mutex::default(),
             resuming: CancellationToken::new(),

@@ -10,7 +10,7 @@ use std::{
 use nix::libc::IPPROTO_UDP;
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::config::REPLY_MARK;
+use crate::{checksum::checksum, config::REPLY_MARK};
 
 /// The type and code of "port unreachable" (RFC 792, RFC 4443).
 const PORT_UNREACHABLE_V4: [u8; 2] = [3, 3];
@@ -90,14 +90,10 @@ fn message(client: SocketAddr, destination: SocketAddr) -> Option<Vec<u8>> {
     }
 }
 
-/// Writes the checksum of RFC 1071 at an offset. The number of bytes must be even.
+/// Writes the checksum of RFC 1071 at an offset.
 fn with_checksum(mut bytes: Vec<u8>, offset: usize) -> Vec<u8> {
-    let (words, _) = bytes.as_chunks::<2>();
-    let sum = words.iter().fold(0_u16, |sum, word| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
-        sum + u16::from(carry)
-    });
-    bytes.splice(offset..offset + 2, (!sum).to_be_bytes());
+    let sum = checksum(&[&bytes]);
+    bytes.splice(offset..offset + 2, sum.to_be_bytes());
     bytes
 }
 

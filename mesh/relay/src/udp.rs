@@ -6,7 +6,7 @@ mod flow;
 use std::{io, net::SocketAddr, ops::Range, sync::Arc, time::Duration};
 
 use dashmap::DashMap;
-use socket2::Socket;
+use socket2::{SockRef, Socket};
 use tokio::{io::Interest, net::UdpSocket, task::coop::consume_budget};
 
 use crate::{
@@ -94,7 +94,13 @@ impl Listener {
         // port, and replies then need a socket that is bound to this address.
         let (destination, replies) = if key.destination.port() == 0 {
             let destination = SocketAddr::new(key.destination.ip(), served.frontend.port);
-            (destination, Replies::Listener { listener: Arc::clone(&self.socket), interface })
+            // A published port's socket is transparent only if it is a detour.
+            if engine.config.raw_replies && SockRef::from(&*self.socket).ip_transparent_v4()? {
+                let socket = engine.raw_sockets.for_client(key.client.ip())?;
+                (destination, Replies::Raw { socket, interface })
+            } else {
+                (destination, Replies::Listener { listener: Arc::clone(&self.socket), interface })
+            }
         } else {
             (key.destination, Replies::Own(flow::reply_socket(key.destination)?))
         };

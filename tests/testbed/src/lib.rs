@@ -41,6 +41,7 @@ mod programs;
 mod protocol;
 mod servers;
 mod udp;
+mod user_namespace;
 mod wait;
 
 pub use binary::binary;
@@ -57,4 +58,5 @@ pub use programs::require;
 pub use protocol::Protocol;
 pub use servers::{UdpWho, nginx, redis};
 pub use udp::{udp_ask, udp_exchange};
+pub use user_namespace::in_user_namespace;
 pub use wait::{deadline, wait_until};

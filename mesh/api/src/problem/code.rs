@@ -176,6 +176,7 @@ codes! {
     NetfilterFailed = "netfilter_failed", Error, Text, "check that `nft list ruleset` works on this node (docs/host.md)";
     RelayFailed = "relay_failed", Error, Text, "see the agent's log for details";
     FastPathFailed = "fast_path_failed", Error, Text, "run `portolan verify` for details; docs/limits.md lists what the fast path needs";
+    UserNamespace = "user_namespace", Warning, Subject, "use a virtual machine if you need these, or set `plane` to `relay` to clear this warning (docs/host.md)";
     PortFlooded = "port_flooded", Warning, Text, "`portolan top` shows the busiest clients; ban or limit them, or spread them over more nodes (docs/clients.md)";
     FlowTableFull = "flow_table_full", Warning, Text, "shorten `idle_timeout` or `udp_idle_timeout`, or raise `fast_path_flows` (docs/portolan.toml)";
     LimitReached = "limit_reached", Warning, Text, "docs/limits.md lists the limits";

@@ -164,7 +164,7 @@ fn read_table(kind: Balancer, netns: &Path) -> Table {
         Some(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
             Table::Read(BalancerTable::new())
         }
-        // In a user namespace, IPVS refuses Docker too. `docker_vips_left_to_ipvs` reports other errors.
+        // `docker_vips_left_to_ipvs` reports other errors.
         Some(Err(_)) | None => Table::Unknown,
     }
 }

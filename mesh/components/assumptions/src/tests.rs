@@ -199,7 +199,7 @@ const HEALTHY: &[(&str, Change)] = &[
     ("an engine in another namespace", |world| world.evidence.node.bridges.clear()),
     ("hidden namespaces", |world| world.overlay().kernel = None),
     ("no IPVS", |world| world.kernel().table = None),
-    ("IPVS in a user namespace", |world| world.set_table(Table::Unknown)),
+    ("the balancer does not answer", |world| world.set_table(Table::Unknown)),
     ("the only task is stopping", |world| world.set_table(Table::Read(vec![BTreeSet::new()]))),
     ("dnsrr, or a first health check", |world| {
         world.set_table(Table::Read(Vec::new()));

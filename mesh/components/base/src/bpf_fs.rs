@@ -8,7 +8,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::{
     fs::statfs,
     mount::{MountFlags, UnmountFlags, mount, unmount},
@@ -28,10 +28,15 @@ const OF_THE_KERNEL: [&str; 2] = ["maps.debug", "progs.debug"];
 /// Makes sure that a directory is on a BPF file system, or can be created on one.
 ///
 /// # Errors
-/// Fails if there is no such file system and none can be mounted.
+/// Fails in a user namespace, or if there is no such file system and none can be mounted.
 pub fn prepare(dir: &Path) -> Result<()> {
     // The second of two mounts would hide the pins of the first.
     static TURN: Mutex<()> = Mutex::new(());
+
+    ensure!(
+        !portolan_overlay::in_user_namespace(),
+        "the kernel does not allow eBPF in a user namespace, such as an unprivileged container"
+    );
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let existing = dir.ancestors().find(|path| path.exists());
     let present = existing.map(statfs).transpose().context("statfs")?;

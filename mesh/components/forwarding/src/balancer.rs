@@ -15,7 +15,8 @@ pub fn engine_balancer(firewall: &FirewallBackend) -> Option<Balancer> {
     }
 }
 
-/// Returns true if the kernel has IPVS. Docker loads it if it needs it, and can.
+/// Returns true if the kernel has IPVS. Docker loads it if it needs it, and can. A user namespace shows the file too,
+/// but nobody there can add services.
 pub fn has_ipvs() -> bool {
-    Path::new("/proc/thread-self/net/ip_vs").exists()
+    Path::new("/proc/thread-self/net/ip_vs").exists() && !portolan_overlay::in_user_namespace()
 }

@@ -299,10 +299,6 @@ impl Server {
         for ((overlay, netns), table) in read {
             match table {
                 Ok(table) => drop(now.insert(overlay, table)),
-                // IPVS needs CAP_NET_ADMIN in the initial user namespace. Without it, Docker cannot add services either.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                    now.insert(overlay, BalancerTable::new());
-                }
                 Err(error) => {
                     failure = Some(format!("{}: {}", netns.display(), with_causes(&error)));
                 }

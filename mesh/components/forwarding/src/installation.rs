@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use portolan_api::ClosedPorts;
+use portolan_api::{ClosedPorts, Code, Problem};
 use portolan_config::Config;
-use portolan_model::{Protocol, with_causes};
+use portolan_model::{PlaneChoice, Protocol, with_causes};
 use portolan_netfilter::Watch;
 
 pub use crate::balancer::has_ipvs;
@@ -46,6 +46,15 @@ pub fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
         }
     }
     closed
+}
+
+/// Returns what a node in a user namespace cannot do, unless its operator has settled for the relay.
+pub fn user_namespace_warning(config: &Config) -> Option<Problem> {
+    let observed = "the node runs in a user namespace, such as an unprivileged Proxmox or Incus container, where \
+        the kernel allows neither eBPF nor IPVS: there is no fast path, tasks do not see their clients' addresses, \
+        and Swarm's virtual addresses need Docker's nftables back end";
+    let is_limited = portolan_overlay::in_user_namespace() && config.plane != PlaneChoice::Relay;
+    is_limited.then(|| Problem::of_node(Code::UserNamespace, observed))
 }
 
 /// Loads the fast path's programs and removes them again.

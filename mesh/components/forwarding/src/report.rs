@@ -15,6 +15,7 @@ use portolan_plane::{BackendState, Frontend, FrontendSpec, FrontendStatus, Plane
 
 use crate::{
     docker_vips::VipsStatus,
+    installation::user_namespace_warning,
     overlay::{OverlayFailure, OverlayStatus, TunnelPeers},
     planes::{PlanesStatus, summary},
 };
@@ -59,6 +60,7 @@ impl Report<'_> {
         problems.extend(
             overlay.problems.iter().map(|reason| Problem::of_node(Code::OverlayFailed, reason)),
         );
+        problems.extend(user_namespace_warning(&self.cx.config));
         problems.extend(self.plane_problems());
         problems.extend(self.ipv6_problem());
         problems.extend(self.delivery_problems());
@@ -70,11 +72,19 @@ impl Report<'_> {
 
     fn vip_problem(&self) -> Option<Problem> {
         match &self.status.docker_vips {
-            VipsStatus::Lost(reason) => Some(Problem::new(
-                Code::DockerNamesUnserved,
-                "docker",
-                format!("containers on this node cannot reach Swarm services by name: {reason}"),
-            )),
+            VipsStatus::Lost(reason) => {
+                let observed = format!(
+                    "containers on this node cannot reach Swarm services by name: {reason}"
+                );
+                let problem = Problem::new(Code::DockerNamesUnserved, "docker", observed);
+                // The usual remedy, loading IPVS, does not help in a user namespace.
+                if portolan_overlay::in_user_namespace() {
+                    return Some(
+                        problem.remedy("call `tasks.NAME`, or use `endpoint_mode: dnsrr`"),
+                    );
+                }
+                Some(problem)
+            }
             VipsStatus::Failed(reason)
                 if self
                     .cx

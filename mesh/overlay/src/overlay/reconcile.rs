@@ -221,6 +221,7 @@ impl Overlay {
                 inherited: self.filter.inherited,
             },
             resolver_port: self.config.resolver_port,
+            translates_queries: crate::in_user_namespace(),
             vip_sockets: self.config.vip_sockets,
             bridge_filters: self.filter.has_bridge_filters(),
             open: Open {

@@ -33,6 +33,9 @@ use crate::{VipSockets, names::LINK_GROUP};
 const EXTENDED: &str =
     "members4 members6 resolvers processes vips ranges bridges strangers exclusive";
 
+/// Matches a DNS query to the agent's server before its redirection.
+const IS_QUERY: &str = "@th,16,16 53 ip daddr @resolvers";
+
 /// The input from which the filter's rules are made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rules {
@@ -42,6 +45,8 @@ pub(crate) struct Rules {
     pub(crate) node_address: Option<Ipv4Addr>,
     /// The port to which DNS queries are redirected from port 53. With `None` there is no redirection.
     pub(crate) resolver_port: Option<u16>,
+    /// True if NAT redirects the queries, because rules may not write to headers.
+    pub(crate) translates_queries: bool,
     /// The sockets that serve virtual addresses.
     pub(crate) vip_sockets: Option<VipSockets>,
     /// True if the module `br_netfilter` handles the packets of tasks.
@@ -124,7 +129,8 @@ impl Rules {
         let from_overlay = mask.map(AddressMask::source).unwrap_or_default();
         let is_unused = self.exclusive.is_empty() && self.internal.is_empty();
         let exclusive = if complete && is_unused { "" } else { "jump exclusive" };
-        let (untracked, answers) = (self.untracked_queries(), self.jump_to_answers());
+        let queries = self.query_tracking();
+        let answers = self.jump_to_answers();
         let from_node =
             self.vip_sockets.map_or_else(String::new, |VipSockets { reply_mark, .. }| {
                 format!("iif lo meta mark != {reply_mark:#x} ip daddr @vips goto to_vip")
@@ -138,7 +144,7 @@ impl Rules {
                 "iifgroup {LINK_GROUP} goto from_network"
                 "{to_overlay}goto others"
             }
-            "others" { "{untracked}" "{from_node}" "iif != lo goto strangers" }
+            "others" { "{queries}" "{from_node}" "iif != lo goto strangers" }
             // After all others, so that no other program changes the mark.
             "to_node" at "type filter hook input priority 400" {
                 "{is_vxlan} goto outer"
@@ -152,14 +158,22 @@ impl Rules {
                 "{from_overlay}goto from_overlay"
             }
             "to_overlay" { "oifgroup {LINK_GROUP} goto to_task" "oif lo goto to_self" }
-            "to_self" { "ip daddr @vips notrack accept" "{untracked}" }
+            "to_self" { "ip daddr @vips notrack accept" "{queries}" }
             "from_overlay" { "oif lo ip saddr @vips notrack accept" "{answers}" }
         }
     }
 
-    /// Returns the rule that exempts DNS queries from connection tracking, if they are redirected.
-    fn untracked_queries(&self) -> &'static str {
-        self.resolver_port.map_or("", |_| "@th,16,16 53 ip daddr @resolvers notrack")
+    /// Returns the rule that keeps redirected DNS queries out of ordinary connection tracking.
+    ///
+    /// NAT needs tracking, so its queries get their own zone, numbered like the server's port. An entry from a time
+    /// without the table then cannot keep a client untranslated. A later `notrack` has no effect on these queries.
+    fn query_tracking(&self) -> String {
+        let Some(port) = self.resolver_port else { return String::new() };
+        if self.translates_queries {
+            format!("{IS_QUERY} ct original zone set {port}")
+        } else {
+            format!("{IS_QUERY} notrack")
+        }
     }
 
     /// Returns the rule that leads DNS answers to the chain `answers`, if queries are redirected.
@@ -184,6 +198,7 @@ mod tests {
             port: 4789,
             node_address: Some(Ipv4Addr::new(169, 254, 77, 53)),
             resolver_port: Some(7953),
+            translates_queries: false,
             vip_sockets: Some(VipSockets { port: 40_000, reply_mark: 7 }),
             bridge_filters: true,
             members: BTreeSet::from(["10.77.0.12".parse().unwrap(), "fd77::12".parse().unwrap()]),

@@ -1,13 +1,15 @@
 //! DNS queries to port 53 reach the server's own port, on the hosts that people have.
 
 use std::{
+    io::ErrorKind,
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    os::fd::AsRawFd,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use portolan_overlay::Overlay;
-use portolan_testbed::{Namespace, wait_until};
+use portolan_testbed::{Namespace, in_user_namespace, wait_until};
 
 use crate::cluster::{Cluster, NODE_ADDRESS, OverlayThread};
 
@@ -78,6 +80,40 @@ fn connect(from: &Namespace, port: u16) -> Result<()> {
     from.enter(|| Ok(TcpStream::connect_timeout(&to, TIMEOUT)?)).map(drop)
 }
 
+fn is_refused(client: &UdpSocket) -> Result<bool> {
+    client.send(b"query")?;
+    Ok(client.recv(&mut [0; 16]).is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused))
+}
+
+#[expect(unsafe_code, reason = "no crate wraps this option")]
+fn omit_checksums(socket: &UdpSocket) {
+    let on: libc::c_int = 1;
+    // SAFETY: the kernel reads no more bytes than the given size.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_NO_CHECK,
+            (&raw const on).cast(),
+            size_of_val(&on) as libc::socklen_t,
+        )
+    };
+    assert_eq!(result, 0);
+}
+
+#[test]
+fn a_query_without_a_checksum_is_answered_or_refused() -> Result<()> {
+    let cluster = cluster()?;
+    cluster.reconcile()?;
+    let container = cluster.container(1)?;
+    let client = client(&container, Ipv4Addr::UNSPECIFIED)?;
+    omit_checksums(&client);
+
+    Server::start(&cluster.nodes[0])?.answers(&client)?;
+    ensure!(is_refused(&client)?, "the client waits although no server runs");
+    Ok(())
+}
+
 #[test]
 fn the_nodes_own_queries_pass_rules_against_link_local_addresses() -> Result<()> {
     for program in ["iptables-nft", "iptables-legacy"] {
@@ -120,4 +156,40 @@ fn a_rule_for_port_53_gets_no_exception() -> Result<()> {
     let listing = node.run(["iptables-nft", "-S"])?.stdout;
     ensure!(!listing.contains("-j ACCEPT"), "{listing}");
     Ok(())
+}
+
+#[test]
+fn queries_are_answered_in_a_user_namespace() -> Result<()> {
+    in_user_namespace("resolver::queries_are_answered_in_a_user_namespace", || {
+        let cluster = cluster()?;
+        let node = &cluster.nodes[0];
+        let container = cluster.container(1)?;
+        // Docker has such rules for a container that publishes port 53.
+        node.run([
+            "nft",
+            "table ip docker {
+               chain ports { fib daddr type local meta l4proto { tcp, udp } th dport 53 dnat to 172.17.0.99; }
+               chain prerouting { type nat hook prerouting priority -100; ip daddr != 169.254.0.0/16 jump ports; }
+               chain output { type nat hook output priority -100; jump ports; }
+             }",
+        ])?;
+
+        // This client's flow is tracked before the overlay's table exists.
+        node.run(["ip", "address", "add", &format!("{NODE_ADDRESS}/32"), "dev", "lo"])?;
+        let early = client(&container, Ipv4Addr::UNSPECIFIED)?;
+        ensure!(is_refused(&early)?);
+
+        cluster.reconcile()?;
+        let server = Server::start(node)?;
+        server.answers(&early).context("the early client")?;
+        server.serves(node).context("the node")?;
+        server.serves(&container).context("a container")?;
+        ensure!(connect(&container, SERVER_PORT).is_err(), "the server's own port is open");
+
+        omit_checksums(&early);
+        server.answers(&early).context("without a checksum")?;
+        drop(server);
+        ensure!(is_refused(&early)?, "the client waits although no server runs");
+        Ok(())
+    })
 }

@@ -30,6 +30,7 @@ use crate::{
     handover::{FlowTimes, Luggage, ParkedFlow, ParkedUpstream},
     icmp, proxy_protocol,
     quarantine::Fault,
+    raw_udp,
     served::{LiveBackend, Refusal, Reserved, Route, Served, lock},
     sources,
 };
@@ -40,6 +41,8 @@ pub(super) enum Replies {
     Listener { listener: Arc<UdpSocket>, interface: u32 },
     /// Through a separate socket that is bound to the address that the client used.
     Own(Socket),
+    /// Through a raw socket, because the listening socket has another port than the published one.
+    Raw { socket: Arc<Socket>, interface: u32 },
 }
 
 /// A UDP flow.
@@ -146,7 +149,7 @@ impl UdpFlow {
             client: key.client,
             destination: key.destination,
             interface: match self.replies {
-                Replies::Listener { interface, .. } => interface,
+                Replies::Listener { interface, .. } | Replies::Raw { interface, .. } => interface,
                 Replies::Own(_) => 0,
             },
             upstream: ParkedUpstream { socket, backend: upstream.live().spec.clone(), address },
@@ -292,6 +295,14 @@ impl UdpFlow {
                 datagram::reply(listener, payload, self.client, self.destination.ip(), *interface)
             }
             Replies::Own(socket) => socket.send_to(payload, &self.client.into()).map(|_| ()),
+            Replies::Raw { socket, interface } => {
+                // A raw socket would take a port for a protocol number (ipv6(7)).
+                let mut to = self.client;
+                to.set_port(0);
+                raw_udp::datagram(self.destination, self.client, payload).and_then(|bytes| {
+                    datagram::reply(socket, &bytes, to, self.destination.ip(), *interface)
+                })
+            }
         };
         // If the reply cannot be sent, it is lost, as can happen anywhere on the way.
         if sent.is_ok() {

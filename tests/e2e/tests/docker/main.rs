@@ -35,6 +35,7 @@ mod tasks_end;
 mod timing;
 mod tutorials;
 mod updates;
+mod user_namespace;
 mod verbs;
 mod web;
 

@@ -14,3 +14,4 @@ mod other_flows;
 mod port_53;
 mod rules;
 mod used_addresses;
+mod user_namespace;

@@ -106,7 +106,7 @@ fn confirmed<'a>(
     table: &BalancerTable,
     is_needed: bool,
 ) -> Vec<Backend<'a>> {
-    // In some containers IPVS exists, and refuses Docker.
+    // Docker has failed to program its balancer.
     if table.is_empty() {
         return tasks;
     }

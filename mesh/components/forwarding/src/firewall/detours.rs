@@ -157,7 +157,8 @@ fn table(
             ),
         ]);
 
-        if protocol == Protocol::Udp {
+        // In a user namespace, the kernel may refuse this rule, and the relay writes the port itself.
+        if protocol == Protocol::Udp && !portolan_overlay::in_user_namespace() {
             let back = pairs.map(|(published, own)| (own, published));
             maps.push(Set::map("udp_ports", "udp sport : udp sport", back));
             output = chains! {

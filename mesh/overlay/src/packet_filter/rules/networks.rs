@@ -32,13 +32,13 @@ pub(super) fn add_to(table: &mut Definition, rules: &Rules, complete: bool) {
     table.chains.push(Chain::new("strangers", strangers));
 
     let refused = format!("counter name {MISDIRECTED} reject with icmpx type host-unreachable");
-    let untracked = rules.untracked_queries();
+    let queries = rules.query_tracking();
     let from_ingress = rules.ingress.entry(complete);
     table.chains.extend(chains! {
         "from_network" {
             // Only the fast path carries IPv6, and its packets do not come here.
             "meta nfproto ipv6 drop"
-            "{untracked}"
+            "{queries}"
             "iifname != ptvx meta mark set iifname map @bridges"
             "meta mark . ip saddr != @ranges counter name {FORGED_SOURCE} drop"
             "meta mark . ip daddr != @ranges goto to_other_network"
