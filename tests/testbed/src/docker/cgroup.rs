@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -11,7 +12,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use crate::wait_until;
 
 const ROOT: &str = "/sys/fs/cgroup";
-const PREFIX: &str = "pt-docker-";
+const PREFIX: &str = "pt-engine-";
 
 /// The parent cgroup of an engine's containers, in every hierarchy.
 #[derive(Debug)]
@@ -20,19 +21,20 @@ pub(super) struct Parent {
 }
 
 impl Parent {
-    /// Returns the cgroup for the engine in a node's namespace. Removes the cgroups of engines
-    /// whose namespaces no longer exist.
+    /// Returns the cgroup for the engine in a node's namespace. Removes the cgroups of tests that have ended.
+    ///
+    /// The name has the test's pid, because a test in a user namespace does not see the others' network namespaces.
     pub(super) fn new(namespace: &str) -> Result<Self> {
+        let own = format!("{PREFIX}{}-{namespace}", process::id());
         for dir in directories()? {
-            let name = dir.file_name().unwrap_or_default().to_string_lossy();
-            let of = name.strip_prefix(PREFIX);
-            let is_left = |of: &str| of == namespace || !Path::new("/run/netns").join(of).exists();
-            if of.is_some_and(is_left) {
-                let name = name.into_owned();
+            let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let owner = name.strip_prefix(PREFIX).and_then(|rest| rest.split('-').next());
+            let is_abandoned = owner.is_some_and(|pid| !Path::new("/proc").join(pid).exists());
+            if is_abandoned || name == own {
                 Self { name }.remove()?;
             }
         }
-        Ok(Self { name: format!("{PREFIX}{namespace}") })
+        Ok(Self { name: own })
     }
 
     /// Returns the value for `dockerd --cgroup-parent`.
