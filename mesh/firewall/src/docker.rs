@@ -1,7 +1,7 @@
 //! Finds Docker's own rules among those of other programs.
 
 use crate::{
-    Clients, Family, Rules,
+    BackEnd, Clients, Family, Rules,
     rule::{Action, Base, Hook, Rule, Table, Test},
 };
 
@@ -22,12 +22,13 @@ impl Rules {
     /// Returns a chain of iptables that seems to have taken the place of Docker's known forwarding chains.
     pub(crate) fn unknown_docker_chain(&self) -> Option<&str> {
         let bases = self.bases(Some(Family::V4), &[Hook::Forward]);
+        let bases = bases.filter(|(table, _)| table.back_end != BackEnd::Nft);
         let rules = bases.flat_map(|(table, base)| table.rules(&base.chain));
         let targets: Vec<&str> = rules.filter_map(Rule::target).collect();
         if targets.iter().any(|chain| is_dockers(chain)) {
             return None;
         }
-        targets.into_iter().find(|chain| has_dockers_prefix(chain))
+        targets.into_iter().find(|chain| resembles_dockers_chain(chain))
     }
 
     /// Returns a table of nftables that seems to have taken the place of [`DOCKER_TABLE`].
@@ -37,7 +38,7 @@ impl Rules {
         if names.contains(&DOCKER_TABLE) {
             return None;
         }
-        names.into_iter().find(|table| has_dockers_prefix(table))
+        names.into_iter().find(|table| resembles_dockers_table(table))
     }
 }
 
@@ -70,9 +71,14 @@ pub(crate) fn is_dockers(chain: &str) -> bool {
         || ["FORWARD", "INGRESS", "ISOLATION", "CT", "BRIDGE", "INTERNAL"].into_iter().any(is_known)
 }
 
-/// Returns true if a chain or table is named as Docker might name one of its own. Users name theirs after `DOCKER-USER`.
-pub(crate) fn has_dockers_prefix(name: &str) -> bool {
-    let name = name.to_ascii_uppercase().replace('_', "-");
-    ["DOCKER", "MOBY"].iter().any(|prefix| name.starts_with(prefix))
-        && !name.starts_with(DOCKER_USER)
+/// Returns true if a chain of iptables is named as Docker might name one of its own. Users name theirs after `DOCKER-USER`.
+pub(crate) fn resembles_dockers_chain(name: &str) -> bool {
+    let is_similar = name == "DOCKER" || name.starts_with("DOCKER-") || name.starts_with("MOBY");
+    is_similar && !name.starts_with(DOCKER_USER)
+}
+
+/// Returns true if a table of nftables is named as Docker might name one of its own.
+pub(crate) fn resembles_dockers_table(name: &str) -> bool {
+    let is_similar = name.starts_with("docker-") || name.starts_with("moby");
+    is_similar && !name.starts_with("docker-user")
 }

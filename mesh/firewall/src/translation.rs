@@ -9,7 +9,10 @@ use std::net::{IpAddr, SocketAddr};
 use portolan_model::Protocol;
 use serde_json::Value;
 
-use crate::{Clients, Family, Rules, docker::has_dockers_prefix};
+use crate::{
+    Clients, Family, Rules,
+    docker::{resembles_dockers_chain, resembles_dockers_table},
+};
 
 /// A rule that replaces the destination of the packets to one port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,7 +101,7 @@ impl DockerRules {
     pub fn in_iptables<'a>(rules: &Rules, outputs: impl Iterator<Item = &'a str>) -> Self {
         let own = outputs.flat_map(iptables_dnat).filter(|rule| {
             let is_sctp = matches!(option_value(rule, "-p"), Some("sctp" | "132"));
-            !is_sctp && option_value(rule, "-A").is_some_and(has_dockers_prefix)
+            !is_sctp && option_value(rule, "-A").is_some_and(resembles_dockers_chain)
         });
         Self::new(own.map(Translation::of_iptables), rules.unknown_docker_chain())
     }
@@ -109,7 +112,8 @@ impl DockerRules {
             let mut protocols =
                 statements(rule).filter_map(|test| test.pointer("/match/left/payload/protocol"));
             let is_sctp = protocols.any(|protocol| protocol == "sctp");
-            !is_sctp && rule.get("table").and_then(Value::as_str).is_some_and(has_dockers_prefix)
+            !is_sctp
+                && rule.get("table").and_then(Value::as_str).is_some_and(resembles_dockers_table)
         });
         Self::new(own.map(|rule| Translation::of_nft(&rule)), rules.unknown_docker_table())
     }

@@ -41,6 +41,8 @@ pub enum Capability {
     AllowLists = 14,
     /// The agent lets services with `local_first` draw floating addresses.
     DrawnAddresses = 15,
+    /// The agent announces a [`crate::Vtep`] only after checking Docker's links against its API.
+    CheckedVtep = 16,
 }
 
 impl Capability {
@@ -62,6 +64,7 @@ impl Capability {
         Self::IngressIsolation,
         Self::AllowLists,
         Self::DrawnAddresses,
+        Self::CheckedVtep,
     ];
 
     /// Returns this version's value of [`Node::capabilities`].

@@ -6,20 +6,55 @@ use portolan_overlay::Balancer;
 /// An assumption that does not hold. Networks are given by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Disagreement {
-    NoNamespace { network: String },
-    NoContainerLink { network: String },
-    NoVxlan { network: String },
-    OtherPort { network: String, port: u16, reported: u16 },
-    NoSubnet { network: String },
-    NoRemotes { network: String },
-    NoNeighbours { network: String },
-    NoBalancer { network: String },
-    NoTasksInBalancer { network: String, balancer: Balancer },
-    UnknownFirewall { name: String },
-    UnknownFilter { name: String },
-    UnreadTranslation { port: u16 },
-    UnknownMeshTarget { port: u16 },
-    OtherBridge { network: String, expected: String, found: String },
+    /// A security module or an unknown `--exec-root` hides all namespaces. That is an error only if encryption needs them.
+    Hidden,
+    NoNamespace {
+        network: String,
+    },
+    NoContainerLink {
+        network: String,
+    },
+    NoVxlan {
+        network: String,
+    },
+    OtherPort {
+        network: String,
+        port: u16,
+        reported: u16,
+    },
+    NoSubnet {
+        network: String,
+    },
+    NoRemotes {
+        network: String,
+    },
+    NoNeighbours {
+        network: String,
+    },
+    NoBalancer {
+        network: String,
+    },
+    NoTasksInBalancer {
+        network: String,
+        balancer: Balancer,
+    },
+    UnknownFirewall {
+        name: String,
+    },
+    UnknownFilter {
+        name: String,
+    },
+    UnreadTranslation {
+        port: u16,
+    },
+    UnknownMeshTarget {
+        port: u16,
+    },
+    OtherBridge {
+        network: String,
+        expected: String,
+        found: String,
+    },
     OtherCgroups,
 }
 
@@ -33,7 +68,8 @@ impl Disagreement {
     pub(crate) const fn blocks_encryption(&self) -> bool {
         matches!(
             self,
-            Self::NoNamespace { .. }
+            Self::Hidden
+                | Self::NoNamespace { .. }
                 | Self::NoContainerLink { .. }
                 | Self::NoVxlan { .. }
                 | Self::OtherPort { .. }
@@ -45,6 +81,7 @@ impl Disagreement {
     /// Returns the name of the assumption in `README.md`. It is the subject of the problem.
     pub(crate) const fn assumption(&self) -> &'static str {
         match self {
+            Self::Hidden => "Docker's namespace directory",
             Self::NoNamespace { .. } => "Docker's overlay namespaces",
             Self::NoContainerLink { .. } => "Docker's container links",
             Self::NoVxlan { .. } => "Docker's VXLAN links",
@@ -77,6 +114,10 @@ impl Disagreement {
 
     fn evidence(&self) -> String {
         match self {
+            Self::Hidden => {
+                "uses overlay networks here, but Portolan cannot enter any of its namespaces"
+                    .to_owned()
+            }
             Self::NoNamespace { network } => {
                 format!(
                     "uses the overlay network {network} here, but Portolan cannot find its namespace"
@@ -156,7 +197,7 @@ impl Disagreement {
             Self::NoSubnet { .. } => {
                 format!("its containers' MTU cannot be lowered, and {NO_ENCRYPTION}")
             }
-            Self::NoRemotes { .. } => {
+            Self::Hidden | Self::NoRemotes { .. } => {
                 format!("unencrypted pairs of nodes go unnoticed, and {NO_ENCRYPTION}")
             }
             Self::NoNeighbours { .. } => "calls by name avoid the tasks on other nodes".to_owned(),
@@ -186,6 +227,7 @@ impl Disagreement {
             Self::NoTasksInBalancer { balancer: Balancer::Ipvs, .. } => {
                 Some("if Docker's log shows that IPVS failed, fix that and restart Docker".into())
             }
+            Self::Hidden => Some("if Docker has its own --exec-root, run any container on this node".into()),
             Self::OtherBridge { expected, .. } => Some(format!(
                 "if you created that network, recreate it with `-o com.docker.network.bridge.name={expected}`"
             )),

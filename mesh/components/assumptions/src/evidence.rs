@@ -12,6 +12,7 @@ use portolan_docker::{
     observed::{Container, ContainerState, DockerNetwork, FirewallBackend},
     overlay_endpoints, overlay_use,
 };
+use portolan_model::{DockerAddress, Snapshot};
 use portolan_netfilter::Reading;
 use portolan_overlay::{
     Balancer, BalancerTable, DockerLinks, NetnsRef, docker_peers, foreign_bridges,
@@ -40,12 +41,12 @@ pub(crate) struct Evidence {
 }
 
 impl Evidence {
-    /// `rules` is `None` if the node's firewall rules are unknown.
+    /// `rules` is `None` if the node's firewall rules are unknown. Only an agent has a `snapshot`.
     pub(crate) async fn gather(
         socket: &Path,
         known: &EngineState,
         rules: Option<&Reading>,
-        swarm_ports: BTreeSet<u16>,
+        snapshot: Option<&Snapshot>,
     ) -> Result<Self, EngineError> {
         let observed = &known.observed;
         // These engines have no overlay networks, and Portolan reads nothing behind their API.
@@ -56,9 +57,16 @@ impl Evidence {
         let mut overlays = Vec::new();
         for network in sample(observed) {
             let usage = overlay_use(socket, &network.id).await?;
-            if !usage.containers.is_empty() {
-                let attached = running(observed).filter(|one| usage.containers.contains(&one.id));
-                overlays.push(Overlay::new(network, usage.has_peers, attached));
+            let attached = running(observed).filter(|one| {
+                let is_listed = usage.containers.as_ref().is_none_or(|ids| ids.contains(&one.id));
+                is_listed && one.networks.iter().any(|endpoint| endpoint.id == network.id)
+            });
+            let mut overlay = Overlay::new(network, usage.has_peers, attached);
+            if let Some(snapshot) = snapshot {
+                overlay.tasks.retain(|address| has_vip(known, snapshot, network, *address));
+            }
+            if usage.containers.map_or(!overlay.sandboxes.is_empty(), |ids| !ids.is_empty()) {
+                overlays.push(overlay);
             }
         }
 
@@ -66,10 +74,20 @@ impl Evidence {
             read_overlays(known, &mut overlays);
             read_node(observed, rules)
         });
-        for overlay in overlays.iter_mut().filter(|overlay| overlay.needs_endpoints()) {
-            overlay.endpoints = overlay_endpoints(socket, &overlay.network.id).await?;
+        for overlay in &mut overlays {
+            // The installer asks only once, and needs the data path even if the kernel does not show it.
+            let lacks_data_path = overlay.has_peers && overlay.data_path_peers().is_empty();
+            if overlay.needs_endpoints() || snapshot.is_none() && lacks_data_path {
+                overlay.endpoints = overlay_endpoints(socket, &overlay.network.id).await?;
+            }
         }
+        let swarm_ports = snapshot.map(Snapshot::swarm_ports).unwrap_or_default();
         Ok(Self { node, overlays, swarm_ports })
+    }
+
+    /// Returns true if the engine shares an overlay network with another node.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.overlays.iter().any(|overlay| overlay.has_peers)
     }
 
     pub(crate) fn judge(&self, observed: &Observed) -> BTreeSet<Disagreement> {
@@ -97,6 +115,28 @@ fn running(observed: &Observed) -> impl Iterator<Item = &Container> {
     observed.containers.iter().filter(|container| container.state == ContainerState::Running)
 }
 
+/// Returns true if the local task with an address is behind a virtual address on the network.
+fn has_vip(
+    known: &EngineState,
+    snapshot: &Snapshot,
+    network: &DockerNetwork,
+    address: Ipv4Addr,
+) -> bool {
+    let task = known.wanted.tasks.iter().find(|task| {
+        let is_here = |at: &DockerAddress| at.network == network.id && at.ip == address;
+        if network.ingress {
+            task.mesh_address == Some(address)
+        } else {
+            task.docker.iter().any(is_here)
+        }
+    });
+    let service = task.and_then(|task| snapshot.declaration(task.service.as_ref()?));
+    // Only a service with a virtual address can publish a port in Swarm's mesh.
+    service.is_some_and(|view| {
+        network.ingress || view.service.docker_vips.iter().any(|vip| vip.network == network.id)
+    })
+}
+
 /// Returns `ingress`, which every node has, and some overlay networks with running containers.
 fn sample(observed: &Observed) -> Vec<&DockerNetwork> {
     let attached = running(observed).flat_map(|container| &container.networks);
@@ -110,7 +150,7 @@ fn sample(observed: &Observed) -> Vec<&DockerNetwork> {
     networks
 }
 
-/// Adds the kernel's side, unless this process cannot enter any of Docker's namespaces. Other codes report that.
+/// Adds the kernel's side, unless this process cannot enter any of Docker's namespaces.
 fn read_overlays(known: &EngineState, overlays: &mut [Overlay]) {
     let namespaces = DockerNamespaces::of(Some(known));
     let can_enter = |file: PathBuf| sandboxes::enter(&NetnsRef::Path(file)).is_ok();

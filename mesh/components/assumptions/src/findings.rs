@@ -18,6 +18,8 @@ pub struct Findings {
     version: Option<String>,
     /// The disagreements of the last check, each with the number of consecutive checks that found it.
     sightings: BTreeMap<Disagreement, u8>,
+    /// True if the engine shared an overlay network with another node at the last check.
+    pub has_peers: bool,
 }
 
 impl Findings {
@@ -42,19 +44,16 @@ impl Findings {
         }
     }
 
-    pub(crate) fn is_clear(&self) -> bool {
-        self.sightings.is_empty()
-    }
-
     /// Returns true if no disagreement awaits its confirmation.
     pub(crate) fn is_certain(&self) -> bool {
         self.sightings.values().all(|count| *count == CONFIRMATIONS)
     }
 
-    /// Returns one error for each assumption, with its first example.
-    pub(crate) fn problems(&self) -> Vec<Problem> {
+    /// Returns one error for each assumption, with its first example. `is_encrypted` is true if Docker's networks should be.
+    pub(crate) fn problems(&self, is_encrypted: bool) -> Vec<Problem> {
         let lasting = self.sightings.iter().filter(|(_, count)| **count == CONFIRMATIONS);
         let mut lasting: Vec<&Disagreement> = lasting.map(|(found, _)| found).collect();
+        lasting.retain(|found| is_encrypted || **found != Disagreement::Hidden);
         lasting.dedup_by_key(|found| found.assumption());
 
         let version = self.version.as_deref().unwrap_or_default();

@@ -11,13 +11,13 @@ mod overlays;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use base::{Inputs, Tasks, publish};
 use forwarding::{Forwarding, planes::PlaneHandle};
 use portolan_api::{EngineReport, Problem};
 use portolan_docker::{EngineLink, EngineState, EngineView};
-use portolan_model::with_causes;
+use portolan_model::{DockerGoal, Snapshot, with_causes};
 use portolan_netfilter::{Reader, Watch};
 use tokio::{
     sync::watch,
@@ -28,9 +28,9 @@ use tokio::{
 use evidence::Evidence;
 pub use findings::Findings;
 
-/// The interval of the checks while all assumptions hold.
+/// The interval of the checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval while one does not, or while the engine does not answer.
+/// The interval while a disagreement awaits its confirmation, or while the engine does not answer.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The same for the installer, whose user waits.
 const INSTALLER_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +44,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Assumptions {
     /// The results of the latest checks.
     pub findings: watch::Receiver<Findings>,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
 }
 
 impl Assumptions {
@@ -52,12 +53,13 @@ impl Assumptions {
         let (sender, findings) = watch::channel(Findings::default());
         let task = follow(inputs.clone(), forwarding.plane.clone(), sender);
         tasks.add_endless("the checks of the engine", task);
-        Self { findings }
+        Self { findings, snapshots: inputs.snapshots.clone() }
     }
 
     /// Returns an error for each assumption that has failed for some time.
     pub fn problems(&self) -> Vec<Problem> {
-        self.findings.borrow().problems()
+        let is_encrypted = self.snapshots.borrow().docker_setting().goal == DockerGoal::On;
+        self.findings.borrow().problems(is_encrypted)
     }
 }
 
@@ -70,13 +72,15 @@ async fn follow(inputs: Inputs, plane: PlaneHandle, published: watch::Sender<Fin
     loop {
         let Some(known) = current_state(&mut engine).await else { return };
         let rules = timeout(RULES_TIMEOUT, plane.rules()).await.ok().flatten();
-        let swarm_ports = inputs.snapshot().swarm_ports();
+        let snapshot = inputs.snapshot();
 
-        let is_settled = match Evidence::gather(socket, &known, rules.as_deref(), swarm_ports).await
+        let is_settled = match Evidence::gather(socket, &known, rules.as_deref(), Some(&snapshot))
+            .await
         {
             Ok(evidence) => {
                 findings.record(&known.observed.engine.version, evidence.judge(&known.observed));
-                findings.is_clear()
+                findings.has_peers = evidence.has_peers();
+                findings.is_certain()
             }
             // The engine's own problems report this. The last findings stay.
             Err(error) => {
@@ -87,7 +91,7 @@ async fn follow(inputs: Inputs, plane: PlaneHandle, published: watch::Sender<Fin
         };
         publish(&published, findings.clone());
 
-        drop(known);
+        drop((known, snapshot));
         sleep(if is_settled { CHECK_INTERVAL } else { RECHECK_INTERVAL }).await;
     }
 }
@@ -120,14 +124,17 @@ async fn examine_until_sure(
     for _ in 0..findings::MAX_CHECKS {
         let known = timeout(ENGINE_TIMEOUT, current_state(engine)).await.ok()??;
         // The report says that the check has failed, and the installer's own requests show the engine's error.
-        let evidence = Evidence::gather(socket, &known, Some(rules.reading()), BTreeSet::new());
+        let evidence = Evidence::gather(socket, &known, Some(rules.reading()), None);
         let evidence = evidence.await.ok()?;
         findings.record(&known.observed.engine.version, evidence.judge(&known.observed));
         if findings.is_certain() {
             let peers = evidence.data_path_peers();
-            return Some(EngineReport { problems: findings.problems(), data_path_peers: peers });
+            return Some(EngineReport {
+                problems: findings.problems(false),
+                data_path_peers: peers,
+            });
         }
         sleep(INSTALLER_INTERVAL).await;
     }
-    Some(EngineReport { problems: findings.problems(), data_path_peers: None })
+    Some(EngineReport { problems: findings.problems(false), data_path_peers: None })
 }

@@ -8,7 +8,7 @@ use std::{
 
 use portolan_docker::{
     OverlayEndpoints,
-    observed::{Container, DockerNetwork},
+    observed::{Container, DockerNetwork, Health},
 };
 use portolan_overlay::{Balancer, BalancerTable, OverlayLinks};
 
@@ -22,9 +22,9 @@ pub(crate) struct Overlay {
     pub(crate) has_peers: bool,
     /// The namespaces of the running containers on it.
     pub(crate) sandboxes: BTreeSet<PathBuf>,
-    /// The addresses of those that are a Swarm's tasks, and are not stopping.
+    /// The addresses of those that are a Swarm's tasks, and may be in Docker's balancer.
     pub(crate) tasks: BTreeSet<Ipv4Addr>,
-    /// Empty unless [`Self::needs_endpoints`].
+    /// Empty unless the kernel lacks something.
     pub(crate) endpoints: OverlayEndpoints,
     /// `None` if Docker's namespaces are hidden from this process.
     pub(crate) kernel: Option<Kernel>,
@@ -59,7 +59,8 @@ impl Overlay {
         let mut tasks = BTreeSet::new();
         for container in containers {
             sandboxes.extend(container.sandbox.clone());
-            if container.of_swarm && !container.stopping {
+            let is_healthy = matches!(container.health, None | Some(Health::Healthy));
+            if container.of_swarm && !container.stopping && is_healthy {
                 let endpoint = container.networks.iter().find(|endpoint| endpoint.id == network.id);
                 tasks.extend(endpoint.and_then(|endpoint| endpoint.address));
             }
@@ -71,7 +72,7 @@ impl Overlay {
     /// Returns true if the kernel lacks something, and only the network's endpoints show whether it should have it.
     pub(crate) fn needs_endpoints(&self) -> bool {
         let Some(Kernel { links: Some(links), has_neighbours, table, .. }) = &self.kernel else {
-            return self.has_peers;
+            return false;
         };
         let lacks_peers = self.has_peers && (links.remotes.is_empty() || !has_neighbours);
         let lacks_tasks = match table {
@@ -97,7 +98,9 @@ impl Overlay {
     /// `swarm_ports` are the data path ports that the managers report.
     pub(crate) fn judge(&self, swarm_ports: &BTreeSet<u16>) -> Vec<Disagreement> {
         let network = || self.network.name.clone();
-        let Some(kernel) = &self.kernel else { return Vec::new() };
+        let Some(kernel) = &self.kernel else {
+            return Vec::from_iter(self.has_peers.then_some(Disagreement::Hidden));
+        };
         let Some(links) = &kernel.links else {
             return vec![Disagreement::NoNamespace { network: network() }];
         };

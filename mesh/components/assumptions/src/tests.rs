@@ -154,6 +154,7 @@ fn overlay(observed: &Observed) -> Overlay {
 
 /// Each change breaks the assumption with this name.
 const BREAKS: &[(&str, Change)] = &[
+    ("namespace directory", |world| world.overlay().kernel = None),
     ("overlay namespaces", |world| world.kernel().links = None),
     ("container links", |world| world.kernel().linked = ["lb".into()].into()),
     ("VXLAN links", |world| world.links().ports.clear()),
@@ -197,7 +198,7 @@ const HEALTHY: &[(&str, Change)] = &[
     ("firewalld", |world| world.set_engine("nftables+firewalld", 7789)),
     ("an old engine", |world| world.set_engine("", 0)),
     ("an engine in another namespace", |world| world.evidence.node.bridges.clear()),
-    ("hidden namespaces", |world| world.overlay().kernel = None),
+    ("a user's own chain for Docker", |world| world.edit_rules("DOCKER-FORWARD", "docker_forward")),
     ("no IPVS", |world| world.kernel().table = None),
     ("the balancer does not answer", |world| world.set_table(Table::Unknown)),
     ("the only task is stopping", |world| world.set_table(Table::Read(vec![BTreeSet::new()]))),
@@ -235,11 +236,11 @@ fn each_broken_assumption_is_one_error_with_a_row_in_the_table() {
     for (name, change) in BREAKS {
         let mut findings = Findings::default();
         for _ in 0..3 {
-            assert_eq!(findings.problems(), [], "{name}");
+            assert_eq!(findings.problems(true), [], "{name}");
             findings.record("30.0.1", judged(*change));
         }
 
-        let problems = findings.problems();
+        let problems = findings.problems(true);
         let [problem] = &problems[..] else { panic!("{name}: {problems:?}") };
         assert!(problem.is(Code::EngineNotUnderstood) && problem.is_error());
         assert_eq!(problem.subject, format!("Docker's {name}"));
@@ -256,6 +257,13 @@ fn a_healthy_engine_raises_nothing() {
 }
 
 #[test]
+fn hidden_namespaces_matter_only_to_encryption() {
+    let mut findings = Findings::default();
+    (0..3).for_each(|_| findings.record("", judged(|world| world.overlay().kernel = None)));
+    assert!(findings.problems(false).is_empty() && !findings.permit_encryption());
+}
+
+#[test]
 fn only_consecutive_checks_confirm_a_disagreement() {
     let lost = || judged(|world| world.kernel().links = None);
     let mut findings = Findings::default();
@@ -266,15 +274,15 @@ fn only_consecutive_checks_confirm_a_disagreement() {
     {
         findings.record("", lost());
         findings.record("", lost());
-        assert!(findings.problems().is_empty() && !findings.permit_encryption());
+        assert!(findings.problems(true).is_empty() && !findings.permit_encryption());
         interruption(&mut findings);
     }
 
     (0..3).for_each(|_| findings.record("", lost()));
     findings.interrupt();
-    assert_eq!(findings.problems().len(), 1, "a silent engine clears nothing");
+    assert_eq!(findings.problems(true).len(), 1, "a silent engine clears nothing");
     findings.record("", judged(|world| world.evidence.node.own_cgroups = vec![false]));
-    assert!(findings.problems().is_empty() && findings.permit_encryption());
+    assert!(findings.problems(true).is_empty() && findings.permit_encryption());
 }
 
 #[test]

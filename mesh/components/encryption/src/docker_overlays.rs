@@ -10,7 +10,9 @@ use assumptions::Findings;
 use base::{LinkChanges, publish};
 use forwarding::overlay::OverlayStatus;
 use portolan_docker::{EngineLink, EngineView, Observed, observed::ContainerState};
-use portolan_model::{DockerGoal, DockerPhase, DockerSetting, DockerUnfit, Snapshot, Vtep};
+use portolan_model::{
+    Capability, DockerGoal, DockerPhase, DockerSetting, DockerUnfit, Node, Snapshot, Vtep,
+};
 use portolan_overlay::DockerLinks;
 use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
@@ -81,7 +83,9 @@ pub(crate) async fn follow(
             let mtu = sources.overlay.borrow().encryption.mtu;
             let engine = sources.docker.borrow().clone();
             let kernel = sources.sandboxes.of_docker();
-            scanner.is_engine_understood = sources.findings.borrow_and_update().permit_encryption();
+            let findings = sources.findings.borrow_and_update().clone();
+            scanner.is_engine_understood = findings.permit_encryption();
+            scanner.has_peers = findings.has_peers;
             publish(&status, block_in_place(|| scanner.scan(&kernel, &snapshot, &engine, mtu)));
         }
     }
@@ -91,12 +95,14 @@ pub(crate) async fn follow(
 struct Scanner {
     scan_at: Instant,
     interval: Duration,
-    /// The setting, this node's phase, the number of nodes and the managers' ports at the last scan.
-    seen: Option<(DockerSetting, DockerPhase, usize, BTreeSet<u16>)>,
+    /// The setting, this node's phase, the numbers of all nodes and of those that may guess, and the managers' ports at the last scan.
+    seen: Option<(DockerSetting, DockerPhase, usize, usize, BTreeSet<u16>)>,
     /// True while scans have to be repeated.
     is_active: bool,
     /// See [`Findings::permit_encryption`].
     is_engine_understood: bool,
+    /// See [`Findings::has_peers`].
+    has_peers: bool,
 }
 
 impl Scanner {
@@ -107,6 +113,7 @@ impl Scanner {
             seen: None,
             is_active: false,
             is_engine_understood: false,
+            has_peers: false,
         }
     }
 
@@ -120,7 +127,9 @@ impl Scanner {
         if part.setting.number == 0 {
             return false;
         }
-        let state = (part.setting, part.phase, snapshot.nodes.len(), snapshot.swarm_ports());
+        let guessing = guessing_nodes(snapshot).count();
+        let state =
+            (part.setting, part.phase, snapshot.nodes.len(), guessing, snapshot.swarm_ports());
         if self.seen.replace(state.clone()) != Some(state) {
             (self.scan_at, self.interval) = (now, RESCAN_DELAY);
         }
@@ -151,9 +160,14 @@ impl Scanner {
             return DockerOverlays::default();
         }
 
+        // The own address follows from the remotes, which Docker's gossip may not have brought yet.
+        let remotes = links.remotes();
+        let is_sure = self.is_engine_understood
+            && !(self.has_peers && remotes.is_empty())
+            && !has_wrong_peer(snapshot, &remotes);
         let end = own_end(kernel, snapshot, engine, &links);
-        let end = end.filter(|end| self.is_engine_understood || *end == Err(DockerUnfit::NoSwarm));
-        DockerOverlays { end, remotes: links.remotes(), no_mtu }
+        let end = end.filter(|end| is_sure || *end == Err(DockerUnfit::NoSwarm));
+        DockerOverlays { end, remotes, no_mtu }
     }
 }
 
@@ -205,6 +219,22 @@ fn own_end(
         IpAddr::V4(address) => Ok(Vtep { address, port }),
         IpAddr::V6(_) => Err(DockerUnfit::Ipv6),
     })
+}
+
+/// Returns true if another node seems to have guessed its address: Docker sends nothing there, but sends to an address that no
+/// node has announced. If this node announced its true address, the two would drop each other's packets.
+fn has_wrong_peer(snapshot: &Snapshot, remotes: &BTreeSet<IpAddr>) -> bool {
+    let address = |node: &Arc<Node>| Some(IpAddr::from(node.docker_part()?.end?.address));
+    let announced: BTreeSet<IpAddr> =
+        snapshot.all_nodes().filter_map(|(_, node)| address(node)).collect();
+    let mut guessed = guessing_nodes(snapshot).filter_map(address);
+    !remotes.is_subset(&announced) && guessed.any(|address| !remotes.contains(&address))
+}
+
+/// Returns the other nodes whose agents guess their end if they cannot read Docker's links.
+pub(crate) fn guessing_nodes(snapshot: &Snapshot) -> impl Iterator<Item = &Arc<Node>> {
+    let others = snapshot.nodes.iter().filter(|(id, _)| **id != snapshot.me);
+    others.map(|(_, node)| node).filter(|node| !node.has(Capability::CheckedVtep))
 }
 
 /// Returns true if every overlay network with a running container has a VXLAN link.

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use portolan_docker::observed::FirewallBackend;
-use portolan_overlay::Balancer;
+use portolan_model::{Snapshot, TaskState};
+use portolan_overlay::{Balancer, docker_peers, lacks_nft_balancers};
 
 /// Returns the balancer that an engine uses, or `None` if the kernel lacks it. Docker's own mesh and virtual addresses need one.
 pub fn engine_balancer(firewall: &FirewallBackend) -> Option<Balancer> {
@@ -13,6 +14,21 @@ pub fn engine_balancer(firewall: &FirewallBackend) -> Option<Balancer> {
             has_ipvs().then_some(Balancer::Ipvs)
         }
     }
+}
+
+/// Returns true if Docker's nftables balancer did not load, although a network of this node has a task for it. `dir` has Docker's
+/// namespaces. Blocks.
+pub(crate) fn has_nft_balancer_failed(dir: &Path, snapshot: &Snapshot) -> bool {
+    if !lacks_nft_balancers(dir) {
+        return false;
+    }
+
+    let networks = docker_peers(dir);
+    snapshot.services.values().any(|view| {
+        let mut vips = view.service.docker_vips.iter();
+        vips.any(|vip| networks.keys().any(|start| vip.network.starts_with(start)))
+            && snapshot.tasks_of(&view.service.id).any(|view| view.task.state == TaskState::Healthy)
+    })
 }
 
 /// Returns true if the kernel has IPVS. Docker loads it if it needs it, and can. A user namespace shows the file too,

@@ -22,9 +22,7 @@ use portolan_config::VipChoice;
 use portolan_docker::{EngineView, observed::FirewallBackend};
 use portolan_ebpf::{DockerOverlay, DockerVips, EbpfError, VipTasks};
 use portolan_model::{Snapshot, with_causes};
-use portolan_overlay::{
-    Balancer, BalancerTable, is_docker_balancer, lacks_nft_balancers, visible_netns,
-};
+use portolan_overlay::{Balancer, BalancerTable, is_docker_balancer, visible_netns};
 use sandboxes::{DockerNamespaces, Sandboxes};
 use tokio::{
     sync::watch,
@@ -33,7 +31,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::balancer::engine_balancer;
+use crate::balancer::{engine_balancer, has_nft_balancer_failed};
 use backends::{Balancers, Peers};
 use connected::Redirects;
 use timed::TimedReader;
@@ -136,7 +134,7 @@ pub(crate) async fn follow(
         // This enters namespaces, which blocks.
         let now = block_in_place(|| {
             if looks {
-                server.look(&sandboxes.of_docker());
+                server.look(&sandboxes.of_docker(), &snapshot);
             }
             let now = server.serve(&snapshot);
             publish(&udp_failure, server.redirect_sockets());
@@ -251,14 +249,13 @@ impl Server {
     }
 
     /// Reads the current state of Docker on this node.
-    fn look(&mut self, namespaces: &DockerNamespaces) {
+    fn look(&mut self, namespaces: &DockerNamespaces, snapshot: &Snapshot) {
         let dir = namespaces.dir();
         self.attached = false;
         self.peers = Peers::below(dir);
         self.tables.clear();
-        // Unlike IPVS, the nftables balancer shows that it works only by loading.
         self.balancer = engine_balancer(&self.firewall)
-            .filter(|kind| *kind == Balancer::Ipvs || !lacks_nft_balancers(dir));
+            .filter(|kind| *kind == Balancer::Ipvs || !has_nft_balancer_failed(dir, snapshot));
         self.seen = Some(
             if self.balancer.is_some() && self.choice == VipChoice::Auto && self.unleased.is_empty()
             {

@@ -10,16 +10,22 @@ use portolan_docker::{Control, EngineError, EngineState};
 use portolan_overlay::{ContainerNetns, DOCKER_SANDBOXES, NetnsRef, on_docker_overlays};
 use serde_json::Value;
 
+/// The directory of the namespaces with Docker's snap.
+const SNAP_SANDBOXES: &str = "/run/snap.docker/netns";
+
 /// The directory in which Docker mounts the namespaces of containers and overlay networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DockerNamespaces(PathBuf);
 
 impl DockerNamespaces {
-    /// Takes the directory from the engine's containers, or else the default. It differs in Ubuntu's snap, for example.
+    /// Takes the directory from the engine's containers, or else the default of Docker or of its snap.
     pub fn of(known: Option<&EngineState>) -> Self {
         let mut containers = known.iter().flat_map(|known| &known.observed.containers);
         let parent = containers.find_map(|container| container.sandbox.as_ref()?.parent());
-        Self(parent.unwrap_or(Path::new(DOCKER_SANDBOXES)).to_owned())
+        let existing = || {
+            [DOCKER_SANDBOXES, SNAP_SANDBOXES].map(Path::new).into_iter().find(|dir| dir.exists())
+        };
+        Self(parent.or_else(existing).unwrap_or(Path::new(DOCKER_SANDBOXES)).to_owned())
     }
 
     /// Returns the directory.

@@ -14,9 +14,10 @@ use super::{Client, EngineError};
 /// This node's part in an overlay network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OverlayUse {
-    /// The ids of the containers that are attached on this node. Docker's balancer counts as one.
-    pub containers: BTreeSet<String>,
-    /// True if Docker knows of another node on the network.
+    /// The ids of the containers that are attached on this node. Docker's balancer counts as one. `None` if the engine does
+    /// not say.
+    pub containers: Option<BTreeSet<String>>,
+    /// False if the engine lists no other node on the network.
     pub has_peers: bool,
 }
 
@@ -35,17 +36,20 @@ pub struct OverlayEndpoints {
 /// The engine cannot be asked, or does not answer.
 pub async fn overlay_use(socket: &Path, id: &str) -> Result<OverlayUse, EngineError> {
     let network = inspect(socket, &format!("/networks/{id}")).await?;
+    if network.is_null() {
+        return Ok(OverlayUse { containers: Some(BTreeSet::new()), has_peers: false });
+    }
     let containers = network.get("Containers").and_then(Value::as_object);
     Ok(OverlayUse {
-        containers: containers.into_iter().flat_map(|all| all.keys().cloned()).collect(),
-        // The list includes this node.
-        has_peers: items(&network, "Peers").count() > 1,
+        containers: containers.map(|all| all.keys().cloned().collect()),
+        // The list includes this node, so an empty one says nothing.
+        has_peers: items(&network, "Peers").count() != 1,
     })
 }
 
 /// Lists the endpoints of the overlay network with this id.
 ///
-/// Ask sparingly: while a task awaits its first health check, this request adds an error to Docker's log.
+/// Ask sparingly: this request adds an error to Docker's log for each node's balancer.
 ///
 /// # Errors
 /// The engine cannot be asked, or does not answer.

@@ -181,9 +181,10 @@ fn disagreements(status: &Value) -> BTreeSet<String> {
 
 /// The nodes are asked before the tunnel is tried, so this needs no WireGuard.
 fn encryption_changes_nothing(cluster: &Cluster) -> Result<()> {
-    let before = cluster.json(1, &["encryption"])?;
     let refusal = cluster.try_cli(1, &["encryption", "on", "--docker"])?;
     let is_named = refusal.stderr.contains("node n1") && !refusal.stderr.contains("node n2");
     ensure!(!refusal.status.success() && is_named, "{refusal:?}");
-    cluster.wait_for(1, "nothing has changed", &["encryption"], |now| *now == before).map(drop)
+    let state = cluster.json(1, &["encryption"])?;
+    ensure!(state["docker"] == false && state["state"] == "off", "{state:#}");
+    Ok(())
 }

@@ -1,7 +1,7 @@
 use std::{cell::Cell, io};
 
 use portolan_docker::{EngineState, LabelPolicy, Observed, observed::read};
-use portolan_model::{DockerPart, Encryption};
+use portolan_model::{DockerPart, Encryption, NodeId};
 use portolan_overlay::OverlayLinks;
 use serde_json::json;
 
@@ -34,7 +34,7 @@ impl Kernel for FakeKernel {
     }
 
     fn source(&self, _: IpAddr) -> Option<IpAddr> {
-        None
+        Some(END.address.into())
     }
 }
 
@@ -103,6 +103,30 @@ fn the_port_is_never_a_guess() {
         }
         assert_eq!(port(&[4789], Some(7789), has_container), None);
     }
+}
+
+#[test]
+fn a_node_keeps_its_end_until_its_peers_know_theirs() {
+    let (real, guessed) = ([10, 78, 0, 2], [10, 77, 0, 2]);
+    let has_end = |announced: [u8; 4], capabilities: Vec<u32>, remotes: &[[u8; 4]]| {
+        let mut snapshot = sealed();
+        let peer = Arc::make_mut(snapshot.nodes.get_mut(&NodeId::of_name("n2")).unwrap());
+        let end = Some(Vtep { address: announced.into(), ..END });
+        let docker = Some(DockerPart { end, ..DockerPart::default() });
+        peer.encryption = Some(Encryption { docker, ..Encryption::default() });
+        peer.capabilities = Some(capabilities);
+
+        let remotes = remotes.iter().copied().map(IpAddr::from).collect();
+        let links = OverlayLinks { ports: [END.port].into(), remotes, subnets: Vec::new() };
+        let links = DockerLinks([("n0".to_owned(), links)].into());
+        let kernel = FakeKernel { links, ..FakeKernel::default() };
+        let mut scanner = Scanner { has_peers: true, ..scanner() };
+        scanner.scan(&kernel, &snapshot, &engine_at("10.77.0.1"), 1390).end.is_some()
+    };
+    assert!(!has_end(guessed, Vec::new(), &[real]), "an agent of 0.8 has guessed");
+    assert!(has_end(guessed, Capability::own(), &[real]), "it was upgraded, and follows");
+    assert!(has_end(real, Vec::new(), &[real, [10, 78, 0, 3]]), "a third node has no agent");
+    assert!(!has_end(real, Capability::own(), &[]), "Docker's gossip is slow");
 }
 
 #[test]

@@ -6,7 +6,10 @@ use portolan_model::{DockerGoal, DockerPart, DockerPhase, DockerSetting, Node, S
 use tokio::time::timeout;
 
 use super::{CONFIRM_TIMEOUT, Cluster, LISTED, OVERTAKEN, SwitchError, absentees, unchanged};
-use crate::report::docker::{UNREAD, nodes_with_other_ports, unfit_nodes};
+use crate::{
+    docker_overlays::guessing_nodes,
+    report::docker::{UNREAD, nodes_with_other_ports, unfit_nodes},
+};
 
 /// The longest wait for all nodes to pass their phases. Each may first wait for a handshake.
 const PHASES_TIMEOUT: Duration = Duration::from_mins(1);
@@ -28,6 +31,16 @@ pub(super) async fn turn_on(
         let has_answered = |part: DockerPart| part.end.is_some() || part.unfit.is_some();
         let late = laggards(cluster, survey, has_answered, CONFIRM_TIMEOUT).await?;
         let mut obstacles = lines(&late, UNREAD);
+        if !late.is_empty() {
+            obstacles.extend(guessing_nodes(&cluster.inputs().snapshot()).take(LISTED).map(
+                |node| {
+                    format!(
+                        "node {}: its agent may misread Docker's networks; upgrade it",
+                        node.name
+                    )
+                },
+            ));
+        }
         obstacles.extend(unfit_nodes(&cluster.inputs().snapshot(), late.is_empty()));
         let done = if obstacles.is_empty() { tunnel.await } else { Err(unchanged(obstacles)) };
         let goal = if done.is_ok() { DockerGoal::On } else { before };
