@@ -2,11 +2,13 @@
 //!
 //! They match only the engine's bridges and published ports, so a ban does not cover the host's own ports, such as SSH.
 
+use std::collections::BTreeSet;
+
 use portolan_netfilter::{Chain, list};
 
 use crate::{
     filter::PortMatch,
-    list::{Carrier, Entrance},
+    list::{Carrier, Entrance, Role},
 };
 
 /// The sets that the chains refer to, each with its IP header and whether it has single addresses. Those are in hash tables,
@@ -51,7 +53,7 @@ pub(crate) fn chains(entrances: &[Entrance], bridges: &[String]) -> Vec<Chain> {
         ]);
     }
 
-    let proxied = ports_of(Carrier::DockerProxy);
+    let proxied = PortMatch::of(with_proxy(entrances));
     if !proxied.is_empty() {
         let refusals = proxied.iter().map(|ports| format!("{ports} goto refuse"));
         let rules = BAN_SETS.map(|(set, ip, _)| format!("{ip} saddr @{set} goto proxied"));
@@ -59,4 +61,17 @@ pub(crate) fn chains(entrances: &[Entrance], bridges: &[String]) -> Vec<Chain> {
         chains.push(Chain::hooked("input", "type filter hook input priority -10", rules));
     }
     chains
+}
+
+/// Returns the entrances at which `docker-proxy` may listen. From Docker 29.8 on, it takes the IPv6 clients of Swarm's mesh.
+fn with_proxy(entrances: &[Entrance]) -> impl Iterator<Item = &Entrance> {
+    // Such a port may belong to a process of the host, which bans leave alone.
+    let failed = entrances.iter().filter(|entrance| entrance.role == Role::Failed);
+    let failed: BTreeSet<_> = failed.map(|entrance| (entrance.protocol, entrance.port)).collect();
+
+    entrances.iter().filter(move |entrance| match entrance.carrier {
+        Carrier::DockerProxy => true,
+        Carrier::SwarmMesh => !failed.contains(&(entrance.protocol, entrance.port)),
+        _ => false,
+    })
 }
