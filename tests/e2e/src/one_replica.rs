@@ -41,11 +41,12 @@ pub fn update(cluster: &Cluster, loads: &[Load]) -> Result<()> {
 pub fn loses_no_client(cluster: &Cluster, updates: u32, wait: Duration) -> Result<()> {
     let [gated, plain] = [0, cluster.len() - 1].map(|node| cluster.node(node));
     forward(gated)?;
+    let chain = if portolan_testbed::Engine::uses_nftables() { "FORWARD" } else { "DOCKER-USER" };
     run(
         gated,
         &[
             "ipset create listed hash:ip",
-            "iptables -I DOCKER-USER -m set --match-set listed src -j DROP",
+            &format!("iptables -I {chain} -m set --match-set listed src -j DROP"),
         ],
     )?;
     let _vpn = vpn(cluster)?;
