@@ -1,9 +1,11 @@
 # Runs the tiers that use Docker with the newest packages from Docker itself. Debian's are months behind them.
+# A release waits for this workflow. The weekly run shows a change in Docker before that.
 name: newest-docker
 on:
   schedule:
     - cron: '17 3 * * 1'
   workflow_dispatch:
+  workflow_call:
 permissions:
   contents: read
 # .ci/run has the same settings, with their reasons.
@@ -20,7 +22,9 @@ jobs:
       matrix:
         make:
           - test-docker
+          - test-docker TEST_FIREWALL=nftables
           - test-swarm
+          - test-swarm TEST_FIREWALL=nftables
           - test-engines
           - test-second-day
           - test-parity-quick

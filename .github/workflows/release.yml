@@ -8,6 +8,9 @@ permissions:
 jobs:
   test:
     uses: ./.github/workflows/test.yml
+  # Most users run these packages, and Debian's Docker lacks their latest changes.
+  newest-docker:
+    uses: ./.github/workflows/newest-docker.yml
   audit:
     runs-on: ubuntu-24.04
     steps:
@@ -52,7 +55,7 @@ jobs:
           sudo portolan status
           sudo apt-get purge -y portolan
   release:
-    needs: [test, audit, packages, install]
+    needs: [test, newest-docker, audit, packages, install]
     runs-on: ubuntu-24.04
     permissions:
       contents: write

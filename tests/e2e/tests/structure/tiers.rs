@@ -99,9 +99,10 @@ fn the_workflow_publishes_only_after_the_tests_and_the_audit() -> Result<()> {
     };
     ensure!(
         job("test").contains("uses: ./.github/workflows/test.yml")
+            && job("newest-docker").contains("uses: ./.github/workflows/newest-docker.yml")
             && job("audit").contains("- run: make audit")
     );
-    ensure!(job("release").contains("needs: [test, audit, packages, install]"));
+    ensure!(job("release").contains("needs: [test, newest-docker, audit, packages, install]"));
     let may_publish = |text: &str| text.matches(": write").count();
     ensure!(may_publish(&workflow) == may_publish(&job("release")), "another job may publish");
     Ok(())
