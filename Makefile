@@ -206,7 +206,7 @@ demo-arm64: ## Build for arm64, and run the demo with the fast path in an emulat
 	@tests/arm64/run $(or $(CARGO_TARGET_DIR),target)/arm64
 
 # The version from which `make test-upgrade` upgrades. The git history has to include it.
-PREVIOUS ?= 7a6d972f
+PREVIOUS ?= a48e3b40
 PREVIOUS_DIR = $(abspath $(or $(CARGO_TARGET_DIR),target))/previous/$(PREVIOUS)
 
 .PHONY: previous-source
@@ -227,8 +227,8 @@ previous: previous-source build
 
 .PHONY: test-upgrade test-unsupported
 test-upgrade: ## Upgrade a cluster and a Swarm under load from the earlier version PREVIOUS
-test-unsupported: ## Check that agents of 0.6 are reported, and that their Swarm is not upgraded
-test-unsupported: PREVIOUS = d89bc84c
+test-unsupported: ## Check that agents of 0.7 are reported, and that their Swarm is not upgraded
+test-unsupported: PREVIOUS = 7a6d972f
 test-upgrade test-unsupported: root
 	@.ci/deps build demo test
 	@$(MAKE) --no-print-directory previous PREVIOUS=$(PREVIOUS)

@@ -45,7 +45,7 @@ enum IdentityCommand {
     Recover(NodeArgs),
     /// Allow only signers to change services, networks, rules and settings, like managers in a Swarm. Run this on a signer
     #[command(
-        after_help = "If any worker still declares something, or any agent is older than 0.7, lists them and changes nothing.\n\n\
+        after_help = "If any worker still declares something, or any agent is older than 0.8, lists them and changes nothing.\n\n\
                       Example: portolan identity restrict on"
     )]
     Restrict {

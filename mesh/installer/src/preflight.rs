@@ -222,12 +222,12 @@ pub(super) fn refuse_other_agents(outcomes: &[(&Node, Outcome<Checked>)]) -> Res
     Ok(())
 }
 
-/// Fails if the image is older than 0.7.
+/// Fails if the image is older than 0.8.
 fn refuse_unsupported_image(outcomes: &[(&Node, Outcome<Checked>)], image: &Image) -> Result<()> {
     for checked in outcomes.iter().filter_map(|(_, outcome)| outcome.as_ref().ok()) {
         ensure!(
             !version::is_unsupported(&checked.version),
-            "{} has version {}, and this binary installs only 0.7 and later; name a newer image with --image; {UNCHANGED}",
+            "{} has version {}, and this binary installs only 0.8 and later; name a newer image with --image; {UNCHANGED}",
             image.name,
             checked.version
         );

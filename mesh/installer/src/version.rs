@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::{clean::agents, spec::Spec};
 
 /// The oldest version with which this one works in one cluster.
-const OLDEST_SUPPORTED: [u64; 2] = [0, 7];
+const OLDEST_SUPPORTED: [u64; 2] = [0, 8];
 /// The wait for the node's agent.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -60,12 +60,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_running_members_before_0_7_stop_an_upgrade() {
+    fn only_running_members_before_0_8_stop_an_upgrade() {
         for (version, membership, is_refused) in [
-            ("0.6.0", "alive", true),
+            ("0.7.0", "alive", true),
             ("0.1.0", "suspect", true),
-            ("0.6.0", "down", false),
-            ("0.7.0", "alive", false),
+            ("0.7.0", "down", false),
+            ("0.8.0", "alive", false),
             ("0.10.1-rc1", "alive", false),
             ("", "alive", false),
         ] {

@@ -4,8 +4,8 @@ use crate::Node;
 
 /// Something that other nodes may rely on only if an agent lists it in its record.
 ///
-/// The numbers are those in the records. Never change or reuse one. Every supported agent has the numbers up to 13,
-/// but agents of 0.7 still look for some of them.
+/// The numbers are those in the records. Never change or reuse one. Every supported agent has the numbers up to 15,
+/// but agents of 0.8 still look for some of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Capability {
     /// With direct server return, the node sends the replies of a flow that has passed a gate back through it.
@@ -79,8 +79,8 @@ impl Node {
         self.capabilities.as_ref().is_some_and(|listed| listed.contains(&(capability as u32)))
     }
 
-    /// Returns false for an agent that is older than 0.7. This version does not work with those.
+    /// Returns false for an agent that is older than 0.8. This version does not work with those.
     pub fn is_supported(&self) -> bool {
-        self.has(Capability::IngressIsolation)
+        self.has(Capability::DrawnAddresses)
     }
 }

@@ -78,7 +78,7 @@ async fn check_workers(shared: &Shared) -> Result<(), Refusal> {
     // Such an agent would go on believing all workers.
     let unsupported = snapshot.all_nodes().filter(|(_, node)| !node.is_supported());
     let mut lines: Vec<String> = unsupported
-        .map(|(_, node)| format!("node {}: its version is older than 0.7; upgrade it", node.name))
+        .map(|(_, node)| format!("node {}: its version is older than 0.8; upgrade it", node.name))
         .collect();
     let mut voided = ask(shared, Command::ListVoided).await?.unwrap_or_default();
     voided.extend(shared.components.clients.beyond_workers());

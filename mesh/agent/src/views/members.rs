@@ -81,9 +81,9 @@ impl Facts {
         })
     }
 
-    /// Names the members whose agents are older than 0.7.
+    /// Names the members whose agents are older than 0.8.
     fn unsupported_members(&self) -> impl Iterator<Item = Problem> {
-        const EFFECT: &str = "this agent works only with 0.7 and later, so ports, restrictions, bans, canaries and encryption may fail there";
+        const EFFECT: &str = "this agent works only with 0.8 and later, so ports, restrictions, bans, canaries and encryption may fail there";
         self.cx.snapshot.all_nodes().filter(|(_, node)| !node.is_supported()).map(|(_, node)| {
             let observed = format!("it runs version {}, and {EFFECT}", node.version);
             Problem::new(Code::MemberUnsupported, Subject::node(&node.name), observed)

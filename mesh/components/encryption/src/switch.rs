@@ -170,7 +170,7 @@ fn absentees(cluster: &impl Cluster) -> Obstacles {
         .map(|(_, member)| format!("node {}: it is still starting; try again", member.name));
     let older = snapshot.nodes.values().filter(|node| !node.is_supported());
     let older =
-        older.map(|node| format!("node {}: its version is older than 0.7; upgrade it", node.name));
+        older.map(|node| format!("node {}: its version is older than 0.8; upgrade it", node.name));
     let are_lasting = older.clone().next().is_some();
     Obstacles { lines: away.chain(starting).chain(older).collect(), are_lasting }
 }

@@ -26,7 +26,7 @@ use crate::{
     tables::{Closed, KernelTables, TABLE},
 };
 
-/// The chain that holds the revision of `ports.json`, and the text before the number. Agents of 0.7 read it too.
+/// The chain that holds the revision of `ports.json`, and the text before the number. Agents of 0.8 read it too.
 const REVISION_CHAIN: &str = "revision";
 const REVISION_RULE: &str = "return comment \"revision of ports.json: ";
 

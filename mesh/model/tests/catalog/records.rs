@@ -138,10 +138,10 @@ fn a_node_has_the_capabilities_that_it_lists() {
     assert_eq!(received(&unlisted), [false; 3]);
     assert!(own.is_supported() && !unlisted.is_supported());
     assert!(
-        Capability::own().starts_with(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13]),
-        "agents of 0.7 list these"
+        Capability::own().starts_with(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]),
+        "agents of 0.8 list these"
     );
-    for (version, last, is_supported) in [("0.6.0", 12, false), ("0.7.0", 13, true)] {
+    for (version, last, is_supported) in [("0.7.0", 13, false), ("0.8.0", 15, true)] {
         let capabilities = Some((0..=last).collect());
         let released = Node { version: version.into(), capabilities, ..unlisted.clone() };
         assert_eq!(released.is_supported(), is_supported, "{version}");

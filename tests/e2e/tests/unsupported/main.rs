@@ -1,4 +1,4 @@
-//! This version beside the release 0.6, with which it does not work in one cluster.
+//! This version beside the release 0.7, with which it does not work in one cluster.
 
 use std::{env, path::PathBuf, process::Command, time::Duration};
 
@@ -14,17 +14,17 @@ fn path_in(variable: &str) -> Result<PathBuf> {
 }
 
 #[test]
-#[ignore = "needs the release 0.6: `make test-unsupported` builds it"]
+#[ignore = "needs the release 0.7: `make test-unsupported` builds it"]
 fn an_agent_reports_an_old_member_and_goes_on() -> Result<()> {
     let mut cluster = Cluster::prepare("old", Options::nodes(2))?;
     cluster.install(0, &path_in("PORTOLAN_PREVIOUS")?)?;
     (0..2).try_for_each(|node| cluster.start_agent(node))?;
     cluster.wait_ready()?;
-    cluster.wait_problem(1, "node n1: it runs version 0.6.")?;
+    cluster.wait_problem(1, "node n1: it runs version 0.7.")?;
     cluster.cli(1, &["identity", "on"])?;
     for command in [["identity", "restrict", "on"].as_slice(), &["encryption", "on"]] {
         let output = cluster.try_cli(1, command)?;
-        let names_node = output.stderr.contains("node n1: its version is older than 0.7");
+        let names_node = output.stderr.contains("node n1: its version is older than 0.8");
         ensure!(!output.status.success() && names_node, "{command:?}: {output:?}");
     }
     cluster.install(0, &portolan_testbed::binary()?)?;
@@ -33,7 +33,7 @@ fn an_agent_reports_an_old_member_and_goes_on() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs the release 0.6: `make test-unsupported` builds it"]
+#[ignore = "needs the release 0.7: `make test-unsupported` builds it"]
 fn neither_installer_upgrades_an_old_swarm_and_the_new_one_removes_it() -> Result<()> {
     const OLD: &str = "portolan:previous";
     let cluster = Cluster::prepare("pl-old", Options::nodes(1).on(Machines::Swarm))?;
@@ -47,7 +47,7 @@ fn neither_installer_upgrades_an_old_swarm_and_the_new_one_removes_it() -> Resul
         installation::load(manager, &image)?;
     }
     let printed = refused(manager, &format!("{DOCKER_RUN} {IMAGE} swarm install --image {OLD}"))?;
-    ensure!(printed.contains("installs only 0.7 and later"), "{printed}");
+    ensure!(printed.contains("installs only 0.8 and later"), "{printed}");
     sh(manager, &format!("{DOCKER_RUN} {OLD} swarm install"))?;
     let spec = || sh(manager, "docker service inspect -f '{{json .Spec}}' portolan_agent");
     let before = spec()?;

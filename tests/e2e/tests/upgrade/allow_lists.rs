@@ -1,10 +1,9 @@
-//! Named allow lists, and agents of 0.7, which do not know them.
+//! Named allow lists in a cluster with both versions.
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane,
     allow_lists::text,
-    rows,
     stream::{echo_servers, is_echoed},
 };
 use portolan_testbed::{LoadOptions, binary, wait_until};
@@ -20,7 +19,7 @@ services:
 
 #[test]
 #[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
-fn a_rollback_opens_nothing_and_bans_no_allowed_client() -> Result<()> {
+fn a_named_list_applies_through_a_rollback_and_an_upgrade() -> Result<()> {
     [Plane::Relay, Plane::Ebpf].into_iter().try_for_each(roll_back_and_forward)
 }
 
@@ -43,46 +42,44 @@ fn roll_back_and_forward(plane: Plane) -> Result<()> {
     cluster.allow(0, "cdn", &list)?;
     cluster.cli(0, &["ban", &banned.ipv4().to_string()])?;
 
-    let wait_served = |cluster: &Cluster, node: usize, has_list: bool| {
-        wait_until(PATIENCE, format!("n{} applies the list: {has_list}", node + 1), || {
-            let [echo, open] = [9000, 9001].map(|port| cluster.node(node).at(port));
-            ensure!(is_echoed(&listed, echo) == has_list && is_echoed(&own, echo));
-            ensure!(is_echoed(&listed, open) && !is_echoed(&banned, open));
-            ensure!(!is_echoed(&cluster.client, echo));
-            Ok(Some(()))
+    let wait_applied = |cluster: &Cluster, is_listed: bool| {
+        (0..2).try_for_each(|node| {
+            wait_until(PATIENCE, format!("n{} admits the client: {is_listed}", node + 1), || {
+                let [echo, open] = [9000, 9001].map(|port| cluster.node(node).at(port));
+                ensure!(is_echoed(&listed, echo) == is_listed && is_echoed(&own, echo));
+                ensure!(is_echoed(&listed, open) && !is_echoed(&banned, open));
+                ensure!(!is_echoed(&cluster.client, echo));
+                Ok(Some(()))
+            })?;
+            cluster.wait_list_problems(node, &[])
         })
     };
     let knock = |node| cluster.load(cluster.node(node).at(8080), LoadOptions::per_second(50));
     let strangers = [knock(0)?, knock(1)?];
-    wait_served(&cluster, 1, true)?;
+    wait_applied(&cluster, true)?;
 
     cluster.install(1, &previous)?;
     cluster.reload(1)?;
-    wait_served(&cluster, 1, false)?;
-    wait_served(&cluster, 0, true)?;
-    cluster.wait_list_problems(0, &["allow_list_missing"])?;
-    ensure!(cluster.try_allow(0, "cdn", &list, &["--force"])?.status.code() == Some(1));
+    wait_applied(&cluster, true)?;
+
+    // Each version replaces the list for the other one.
+    cluster.allow(1, "cdn", &text(&[], 1000))?;
+    wait_applied(&cluster, false)?;
+    cluster.allow(0, "cdn", &list)?;
+    wait_applied(&cluster, true)?;
 
     // This node has stored the declarations, and starts from its files.
     cluster.kill_agent(0)?;
     cluster.install(0, &previous)?;
     cluster.start_agent(0)?;
     cluster.wait_ready()?;
-    for node in 0..2 {
-        wait_served(&cluster, node, false)?;
-        ensure!(rows(&cluster.json(node, &["bans", "--lists"])?).count() == 0);
-    }
+    wait_applied(&cluster, true)?;
 
     for node in 0..2 {
         cluster.install(node, &binary()?)?;
         cluster.reload(node)?;
     }
-    // The lists are still there, but 0.7 has stored the declarations without their names.
-    cluster.apply(0, &STACK.replace("OWN", &own.ipv4().to_string()))?;
-    for node in 0..2 {
-        wait_served(&cluster, node, true)?;
-        cluster.wait_list_problems(node, &[])?;
-    }
+    wait_applied(&cluster, true)?;
     for stranger in strangers {
         ensure!(stranger.requests() > 0 && stranger.answers() == 0, "a stranger got in");
     }

@@ -5,6 +5,7 @@ use std::{fs, net::Ipv4Addr, time::Duration};
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, Options, PATIENCE, Plane, answers::each, rows};
 use portolan_testbed::{Protocol, wait_until};
+use serde_json::Value;
 
 use crate::{path_in, stack};
 
@@ -52,27 +53,24 @@ fn both_versions_share_canaries_block_lists_cordons_and_events() -> Result<()> {
 
 #[test]
 #[ignore = "needs an earlier version of the program: `make test-upgrade` builds it"]
-fn an_address_follows_its_task_only_after_the_upgrade() -> Result<()> {
+fn an_address_follows_its_task_to_the_other_version() -> Result<()> {
     let address = Ipv4Addr::new(10, 77, 0, 200);
-    let mut cluster = Cluster::prepare("updraw", Options::nodes(3).plane(Plane::Ebpf))?;
-    cluster.install(OLD, &path_in("PORTOLAN_PREVIOUS")?)?;
-    (0..3).try_for_each(|node| cluster.start_agent(node))?;
-    cluster.wait_ready()?;
-    let options = format!("address: {address}, address_nodes: [n1, n3], local_first: true");
+    let mut cluster = start("updraw")?;
+    let options = format!("address: {address}, local_first: true");
     cluster.apply(
         NEW,
         &format!("services: {{web: {{ports: ['8080:80'], x-portolan: {{{options}}}}}}}"),
     )?;
     let holder = cluster.wait_holder(address.into())?;
-    let _task = cluster.whoami("web", 2 - holder, "web")?;
+    let other = 1 - holder;
+    let _task = cluster.whoami("web", other, "web")?;
     cluster.wait_served("web", 1)?;
 
-    cluster.keeps_holder(address.into(), holder, Duration::from_secs(35))?;
-    cluster.install(OLD, &portolan_testbed::binary()?)?;
-    cluster.reload(OLD)?;
-    cluster
-        .wait_address(OLD, address.into(), |row| row["moved"]["reason"] == "local_first")
-        .map(drop)
+    // The address moves once the tasks have been unchanged for 30 s.
+    let has_moved = |addresses: &Value| addresses[0]["moved"]["reason"] == "local_first";
+    cluster.wait_within(Duration::from_mins(1), holder, "the move", &["addresses"], has_moved)?;
+    ensure!(cluster.wait_holder(address.into())? == other);
+    Ok(())
 }
 
 #[test]

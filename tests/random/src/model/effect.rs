@@ -84,9 +84,7 @@ impl State {
                     setting == Setting::AddressNodes || self.has(name, Setting::AddressNodes);
                 self.has_agent(0) && (self.away.is_none() || !names_nodes)
             }
-            Step::List(_) | Step::Exempt(..) => self.has_agent(0),
-            // The previous release has no such command.
-            Step::AllowList(..) => self.has_agent(0) && !self.nodes[0].is_previous,
+            Step::List(_) | Step::Exempt(..) | Step::AllowList(..) => self.has_agent(0),
             _ => match step.task() {
                 Some(id) => self.has_agent(id.node()) && self.has_agent(0),
                 None => self.away.is_none(),
@@ -102,7 +100,6 @@ impl State {
             Step::Ban(group, node) => {
                 self.exempt.contains(&group) || group != Group::Regular && self.is_restricted(node)
             }
-            Step::AllowList(..) => self.has_previous_release(),
             Step::JailBan(_) => self.exempt.contains(&Group::Regular),
             Step::BriefBan(group) => self.exempt.contains(&group),
             Step::Unban(group, node) => {
@@ -184,8 +181,6 @@ impl State {
             }
             Step::AllowList(group, is_long) => {
                 require(group.map_or(!is_long, |group| self.has_group(group)))?;
-                // An absent agent's version may be unknown to the others.
-                require(self.away.is_none() || !self.has_previous_release())?;
                 let list = group.map(|group| (group, is_long));
                 require(mem::replace(&mut self.allow_list, list) != list)
             }
@@ -287,10 +282,6 @@ impl State {
                 && !(self.has_new_worker && self.floating().is_some())
     }
 
-    fn has_previous_release(&self) -> bool {
-        self.nodes.iter().any(|node| node.is_previous)
-    }
-
     fn has_group(&self, group: Group) -> bool {
         group != Group::Vpn || self.setup.vpn
     }
@@ -312,7 +303,6 @@ impl State {
             Setting::PlaneEbpf => !service.has_proxy_protocol(),
             Setting::ProxyV1 => service.has(Setting::TcpOnly),
             Setting::Audit => service.get("from").or(service.get("to")).is_some(),
-            Setting::AllowListed | Setting::AllowListedAndFriends => !self.has_previous_release(),
             Setting::DockerHealth => self.is_swarm(),
             Setting::AtFirstNode | Setting::AtFloating => !self.is_swarm(),
             // Docker has no ports in ingress mode without a virtual address.

@@ -14,7 +14,7 @@ pub struct Digest(u64);
 impl Digest {
     /// Returns the value of the node's record, or `None` if the node needs no record.
     ///
-    /// The record's first word is unused. Agents of 0.7 expect the hash in the second one.
+    /// The record's first word is unused. Agents of 0.8 expect the hash in the second one.
     pub fn encode(self) -> Option<Vec<u8>> {
         (!self.is_empty()).then(|| [0, self.0].map(u64::to_be_bytes).concat())
     }
