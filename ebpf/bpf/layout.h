@@ -160,8 +160,7 @@ struct frontend {
 /* New flows get SHORT_IF_BRIEF. */
 #define FRONTEND_SHORT_IF_BRIEF 1024
 /* The flags from this bit on are the index of a second list of clients, which many frontends share; 0 is none. Its
- * number is SHARED_LISTS plus the index. Agents of 0.7 ignore these bits and remove the list, so its clients are
- * refused. */
+ * number is SHARED_LISTS plus the index. */
 #define FRONTEND_SHARED_SHIFT 16
 #define SHARED_LISTS 3221225472
 

@@ -48,8 +48,8 @@ pub struct AddressRow {
 pub struct AddressDelay {
     /// The node that the reason is about: usually that of the task.
     pub node: String,
-    /// `no_healthy_task`, `settling`, `update`, `fault`, `failed`, `no_candidate`, `not_ready`, `serves_less`, `no_fast_path`, `other_service` or
-    /// `old_agent`.
+    /// `no_healthy_task`, `settling`, `update`, `fault`, `failed`, `no_candidate`, `not_ready`, `serves_less`,
+    /// `no_fast_path` or `other_service`.
     pub reason: String,
     /// The reason, for people.
     pub text: String,

@@ -22,7 +22,7 @@ const UNITS: &str = "local/lib/systemd/system";
 /// Under `SELinux`, systemd starts a program here (`usr_t`) in `unconfined_service_t`. One below `lib` (`lib_t`) would stay in
 /// `init_t`, which may not run `nft`. See `corecmd_bin_domtrans` in Fedora's policy.
 const PROGRAMS: &str = "local/libexec/portolan";
-/// The place of the programs in 0.7.
+/// The place of the programs in 0.7. An upgrade to 0.8 left a link there.
 const OLD_PROGRAMS: &str = "local/lib/portolan";
 /// The image's `nft`.
 const NFT: &str = "/bin/nft";
@@ -42,9 +42,7 @@ pub(super) async fn install(engine: &Control) -> Result<()> {
     } else {
         copy_nft(&programs.join("nft")).context("cannot copy nft")?;
     }
-    write_unit(usr, text(&volume, "/Mountpoint"))?;
-    // This comes last, so that the unit's program exists whenever the node boots.
-    Ok(replace_old_programs(usr)?)
+    write_unit(usr, text(&volume, "/Mountpoint"))
 }
 
 /// Removes the unit and its programs.
@@ -76,16 +74,6 @@ fn write_unit(usr: &Path, state_dir: &str) -> Result<()> {
     link.parent().map_or(Ok(()), fs::create_dir_all)?;
     if link.symlink_metadata().is_err() {
         symlink(format!("../{BOOT_UNIT}"), link)?;
-    }
-    Ok(())
-}
-
-/// Leaves a link in place of 0.7's programs, because systemd keeps the old unit's paths until it reloads.
-fn replace_old_programs(usr: &Path) -> io::Result<()> {
-    let old = usr.join(OLD_PROGRAMS);
-    if old.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-        fs::remove_dir_all(&old)?;
-        symlink(Path::new("../..").join(PROGRAMS), old)?;
     }
     Ok(())
 }
@@ -167,22 +155,15 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_and_a_removal_handle_the_old_place_of_the_programs() {
-        for is_upgraded in [false, true] {
-            let usr = tempfile::tempdir().unwrap();
-            let [old, new] = [OLD_PROGRAMS, PROGRAMS].map(|path| usr.path().join(path));
-            replace_file(&old.join("portolan"), b"old", 0o755).unwrap();
-            if is_upgraded {
-                replace_file(&new.join("portolan"), b"new", 0o755).unwrap();
-                for _ in 0..2 {
-                    replace_old_programs(usr.path()).unwrap();
-                    assert_eq!(fs::read(old.join("portolan")).unwrap(), b"new");
-                }
-            }
+    fn a_removal_deletes_the_link_at_the_old_place_of_the_programs() {
+        let usr = tempfile::tempdir().unwrap();
+        let [old, new] = [OLD_PROGRAMS, PROGRAMS].map(|path| usr.path().join(path));
+        replace_file(&new.join("portolan"), b"new", 0o755).unwrap();
+        fs::create_dir_all(old.parent().unwrap()).unwrap();
+        symlink(&new, &old).unwrap();
 
-            remove(usr.path()).unwrap();
-            assert!(old.symlink_metadata().is_err() && !new.exists());
-        }
+        remove(usr.path()).unwrap();
+        assert!(old.symlink_metadata().is_err() && !new.exists());
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub(crate) struct ParkedFrontend {
     /// The spec without its allowed clients.
     pub spec: FrontendSpec,
     pub list: usize,
-    /// The place of [`portolan_plane::Policy::allow_shared`]. A relay of 0.7 ignores it, and refuses these clients.
+    /// The place of [`portolan_plane::Policy::allow_shared`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_list: Option<usize>,
     pub listeners: Vec<usize>,
@@ -106,7 +106,7 @@ pub(crate) struct ParkedFlow {
     pub destination: SocketAddr,
     pub interface: u32,
     pub upstream: ParkedUpstream,
-    /// A relay of 0.7 does not pass these on.
+    /// Optional, because the first versions of the format lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub times: Option<FlowTimes>,
 }

@@ -7,7 +7,7 @@ use portolan_api::{
     AllowListChanged, AllowListRow, AllowListRows, MAX_LIST_ENTRIES, RemoveAllowList,
     ReplaceAllowList,
 };
-use portolan_model::{Capability, NodeId, Snapshot};
+use portolan_model::{NodeId, Snapshot};
 use tokio::task::block_in_place;
 
 use crate::{
@@ -41,7 +41,7 @@ impl NamedLists {
     pub async fn replace(&self, request: &ReplaceAllowList) -> Result<AllowListChanged, String> {
         let ReplaceAllowList { name, ranges, force } = request;
         check_name(name)?;
-        check_cluster(&self.inputs.snapshot())?;
+        check_synced(&self.inputs.snapshot())?;
         if ranges.is_empty() {
             return Err("the list has no addresses; to remove a list, add --remove".to_owned());
         }
@@ -64,7 +64,7 @@ impl NamedLists {
     pub async fn remove(&self, request: &RemoveAllowList) -> Result<AllowListChanged, String> {
         let RemoveAllowList { name, force } = request;
         check_name(name)?;
-        check_cluster(&self.inputs.snapshot())?;
+        check_synced(&self.inputs.snapshot())?;
         if self.state().index.get(name).is_none() {
             return Err(format!("there is no allow list {name}; `portolan allow` lists them"));
         }
@@ -137,25 +137,12 @@ impl NamedLists {
     }
 }
 
-/// Refuses a change while a member could not apply it, or while this node does not know the members and services yet.
-fn check_cluster(snapshot: &Snapshot) -> Result<(), String> {
+/// Refuses a change while this node does not know the members and services yet.
+fn check_synced(snapshot: &Snapshot) -> Result<(), String> {
     if !snapshot.synced {
         return Err("this node has not heard from the cluster yet; try again, or run `portolan status` to see why".to_owned());
     }
-
-    match old_agents(snapshot).as_slice() {
-        [] => Ok(()),
-        nodes => Err(format!(
-            "the agent on {} does not support named allow lists; upgrade it, or remove the node with `portolan node remove`",
-            nodes.join(", ")
-        )),
-    }
-}
-
-/// Returns the members whose agents do not know named lists, including those that are down.
-fn old_agents(snapshot: &Snapshot) -> Vec<&str> {
-    let old = snapshot.all_nodes().filter(|(_, node)| !node.has(Capability::AllowLists));
-    old.map(|(_, node)| node.name.as_str()).collect()
+    Ok(())
 }
 
 /// Checks the number of entries in a list's next version against the limits, and against the current version.

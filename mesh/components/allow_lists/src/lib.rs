@@ -4,8 +4,8 @@
 //! to all members (`commands.rs`, `exchange.rs`), and `sync.rs` repairs what one of them has missed. `contents.rs` fetches the
 //! entries. This component passes the lists to the planes, and offers them to the packet filter for the engine's ports.
 //!
-//! A list that a node lacks allows nobody there. Nothing is shared with the bans' ledger, files or requests, because an agent of 0.7
-//! must never take an allow list for a block list.
+//! A list that a node lacks allows nobody there. Nothing is shared with the bans' ledger, files or requests,
+//! so that no agent can take an allow list for a block list.
 
 mod commands;
 mod contents;

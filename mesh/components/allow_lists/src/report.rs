@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use portolan_api::{Code, Problem, Subject};
-use portolan_model::Capability;
 use portolan_plane::AllowLists;
 
 use crate::{NamedLists, index::AllowListVersion, store::State, users};
@@ -61,14 +60,6 @@ impl NamedLists {
                 };
                 problems.extend(names.iter().map(problem));
             }
-        }
-
-        let old = snapshot.nodes.values().filter(|node| !node.has(Capability::AllowLists));
-        for node in old.filter(|_| !services.is_empty()) {
-            let observed = "its agent does not support named allow lists, so it refuses the clients that only such a list allows";
-            let problem =
-                Problem::new(Code::AllowListMissing, Subject::member(&node.name, None), observed);
-            problems.push(problem.remedy("upgrade its agent"));
         }
 
         let planes = self.plane.status();

@@ -1,7 +1,7 @@
 //! Keeps the lists in the state directory: one file with the index, and one for each content, named after its hash.
 //!
 //! Contents are written before the index that names them, and removed after it. So after a crash, a node has each list whole, in
-//! its old or its new version. Agents of 0.7 know neither the file nor the directory.
+//! its old or its new version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

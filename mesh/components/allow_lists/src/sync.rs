@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use peers::fan_out;
 use portolan_gossip::Member;
-use portolan_model::{Capability, NodeId};
+use portolan_model::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::NamedLists;
@@ -82,10 +82,9 @@ impl NamedLists {
         });
         let differing = others.filter_map(|(id, member)| {
             let theirs = view.owners.get(id)?.records.get(DIGEST_KEY).map(|digest| digest.to_vec());
-            // A member without lists publishes no digest, and neither does an agent of 0.7.
-            let is_capable =
-                snapshot.nodes.get(id).is_some_and(|node| node.has(Capability::AllowLists));
-            let theirs = theirs.or_else(|| is_capable.then(Vec::new))?;
+            // A member without lists publishes no digest.
+            let is_supported = snapshot.nodes.get(id).is_some_and(|node| node.is_supported());
+            let theirs = theirs.or_else(|| is_supported.then(Vec::new))?;
             (theirs != own.as_bytes()).then(|| (*id, member.clone(), theirs))
         });
         differing.collect()

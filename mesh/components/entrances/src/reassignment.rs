@@ -15,8 +15,6 @@ use crate::{
 
 /// The start of the names of these chains, by which an agent recognises them.
 const PREFIX: &str = "reassigned_";
-/// An agent of 0.7 recognises them by this comment instead.
-const COMMENT: &str = "until Docker lists its containers";
 
 /// Returns true for a chain with these rules.
 pub(crate) fn is_reassignment(chain: &Chain) -> bool {
@@ -60,7 +58,7 @@ pub(crate) fn chains(
         at_addresses.extend(address_rules(container));
     }
 
-    let head = format!("{EXEMPT}\nct state established,related accept comment \"{COMMENT}\"");
+    let head = format!("{EXEMPT}\nct state established,related accept");
     let chains = [
         ("ports", "type filter hook forward priority -10", at_ports),
         ("addresses", "type filter hook prerouting priority mangle", at_addresses),

@@ -16,7 +16,8 @@ use crate::tables::{AllowTable, Closed, TABLE};
 pub struct StoredFilter {
     /// The boot in which it was written.
     pub boot: Option<u32>,
-    /// The script of the table with the allow lists. The sets of named lists are empty, so they allow nobody if 0.7 loads it.
+    /// The script of the table with the allow lists. The sets of named lists are empty, so they allow nobody
+    /// until they are filled.
     pub allow_lists: String,
     /// The chains of the tables for bans and block lists.
     pub ban_chains: String,

@@ -84,19 +84,13 @@ impl Report<'_> {
             });
         }
 
-        let mut drawing = attraction.wanting(address, view);
+        let mut drawing = attraction.at(address, view);
         drawing.retain(|_| options.mode != AddressMode::Routed);
         let drawn_by: Vec<String> =
             drawing.iter().map(|service| service.view.service.name.clone()).collect();
         // A claim whose command has not succeeded has moved no client yet.
         let settled = claims.iter().find(|(_, claim)| !claim.is_pending).or(claims.first());
-        let delay = settled.and_then(|(holder, _)| match attraction.outdated {
-            Some(node) => {
-                let is_distant = drawing.iter().any(|service| !service.nodes.contains(holder));
-                is_distant.then(|| MoveDelay { node, reason: "old_agent".to_owned() })
-            }
-            None => view.parts.get(holder)?.delay.clone(),
-        });
+        let delay = settled.and_then(|(holder, _)| view.parts.get(holder)?.delay.clone());
 
         AddressRow {
             address,
@@ -132,9 +126,6 @@ impl Report<'_> {
             "serves_less" => stays("that node lacks a default route or a host-mode port's task"),
             "no_fast_path" => stays("that node has no fast path"),
             "other_service" => stays("another service with local_first has no task there"),
-            "old_agent" => format!(
-                "it follows no task until the agent on {node} is upgraded or that node is removed"
-            ),
             other => stays(other),
         };
         AddressDelay { node, reason, text }

@@ -2,16 +2,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use crate::{
-    AddressView, Capability, NodeId, PublishMode, PublishedPort, ServiceView, Snapshot, TaskView,
-};
+use crate::{AddressView, NodeId, PublishMode, PublishedPort, ServiceView, Snapshot, TaskView};
 
 /// The services that can draw an address.
 #[derive(Debug)]
 pub struct Attraction<'a> {
     services: Vec<DrawingService<'a>>,
-    /// A node whose agent would rank the successors differently. No address follows a task while there is one.
-    pub outdated: Option<NodeId>,
 }
 
 /// A service with `local_first`.
@@ -26,23 +22,17 @@ pub struct DrawingService<'a> {
 impl<'a> Attraction<'a> {
     /// Lists the services of a snapshot.
     pub fn of(snapshot: &'a Snapshot) -> Self {
-        let outdated = snapshot.all_nodes().find(|(_, node)| !node.has(Capability::DrawnAddresses));
         let views = snapshot.services.values().filter(|view| view.service.local_first);
 
         let services = views.map(|view| {
             let tasks = snapshot.tasks_of(&view.service.id).filter(|task| task.is_in_rotation());
             DrawingService { view, nodes: tasks.map(|task: &TaskView| task.node).collect() }
         });
-        Self { services: services.collect(), outdated: outdated.map(|(id, _)| *id) }
-    }
-
-    /// Returns the services that draw an address now.
-    pub fn at(&self, ip: IpAddr, address: &AddressView) -> Vec<&DrawingService<'a>> {
-        if self.outdated.is_some() { Vec::new() } else { self.wanting(ip, address) }
+        Self { services: services.collect() }
     }
 
     /// Returns the services that declare or name an address, and have an ingress port there.
-    pub fn wanting(&self, ip: IpAddr, address: &AddressView) -> Vec<&DrawingService<'a>> {
+    pub fn at(&self, ip: IpAddr, address: &AddressView) -> Vec<&DrawingService<'a>> {
         let is_exclusive = address.options.as_ref().is_some_and(|options| options.exclusive);
         let draws = |service: &&DrawingService<'a>| {
             let declares = address.services.contains(&service.view.service.name);

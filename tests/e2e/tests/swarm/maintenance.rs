@@ -106,13 +106,7 @@ fn three_managers_are_rebooted_one_by_one_and_neither_lose_nor_leak_a_request() 
         cluster.engine(2)?,
         "touch /run/empty && mount --bind /run/empty $(readlink -f $(command -v nft))",
     )?;
-    // This one has the programs of 0.7.
-    sh(cluster.engine(1)?, "install -D /dev/null /usr/local/lib/portolan/portolan")?;
     sh(cluster.engine(0)?, INSTALL)?;
-    sh(
-        cluster.engine(1)?,
-        "cmp /usr/local/lib/portolan/portolan /usr/local/libexec/portolan/portolan",
-    )?;
     sh(cluster.engine(2)?, "umount /usr/sbin/nft && test -x /usr/local/libexec/portolan/nft/nft")?;
 
     let stranger = cluster.lab.client("c2")?;

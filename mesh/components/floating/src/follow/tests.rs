@@ -3,10 +3,7 @@ use portolan_model::{
     AddressPart, Attraction, Candidate, Catalog, Floating, Node, NodeState, Protocol,
     PublishedPort, Record, ServiceAddresses,
 };
-use std::{
-    net::{IpAddr, Ipv4Addr},
-    sync::Arc,
-};
+use std::net::{IpAddr, Ipv4Addr};
 
 use super::*;
 use TaskState::{Healthy, Starting, Unhealthy};
@@ -175,13 +172,11 @@ fn a_move_never_leaves_one_of_two_services_behind() {
 
 #[test]
 fn everything_else_outranks_a_task() {
-    let obstacles: [fn(&mut World); 8] = [
+    let obstacles: [fn(&mut World); 7] = [
         |world| world.nodes[1].1.fitness = Fitness::Impaired,
         |world| world.nodes[1].1.is_doubtful = true,
         |world| world.nodes[1].1.lacks_route = true,
         |world| world.nodes[1].0.fast_path = false,
-        // An agent of 0.7.
-        |world| world.nodes[2].0.capabilities = Some((0..14).collect()),
         |world| world.services[0].local_first = false,
         |world| world.services[0].floating = None,
         |world| world.services[0].ports.clear(),
@@ -276,22 +271,4 @@ fn the_holder_says_why_the_address_has_not_followed() {
     world.services[0].is_scaled_to_zero = true;
     world.run(5, &[]);
     assert_eq!(world.reason(), None);
-}
-
-/// The holder publishes no delay for this reason. Each node derives it in its report.
-#[test]
-fn the_report_names_an_old_agent_that_keeps_the_address_from_following() {
-    let mut world = World::new();
-    // An agent of 0.7.
-    world.nodes[2].0.capabilities = Some((0..14).collect());
-    let delay = |node: u8| {
-        let mut cx = portolan_fixtures::context();
-        cx.snapshot = Arc::new(world.snapshot(&[("a1", node, Healthy), ("b1", node, Healthy)]));
-        let mut rows = crate::Report { cx: &cx }.addresses();
-        rows.remove(0).delay
-    };
-
-    let delayed = delay(2).unwrap();
-    assert_eq!((delayed.reason.as_str(), delayed.node.as_str()), ("old_agent", "n3"));
-    assert_eq!(delay(1), None);
 }
