@@ -58,8 +58,9 @@ fn the_surface_of_each_release_still_exists() -> Result<()> {
         let text: String = surface.iter().map(|fact| format!("{fact}\n")).collect();
         fs::write(releases.join(format!("{commit}.txt")), text)?;
     }
-    for file in ["c872df73.txt", "3b041830.txt", "129f0d4d.txt", "d89bc84c.txt", "7a6d972f.txt"] {
-        ensure!(releases.join(file).exists(), "the surface {file} is missing");
+    for commit in ["c872df73", "3b041830", "129f0d4d", "d89bc84c", "7a6d972f", "a48e3b40"] {
+        let file = format!("{commit}.txt");
+        ensure!(releases.join(&file).exists(), "the surface {file} is missing");
     }
     for release in fs::read_dir(releases)? {
         let path = release?.path();
