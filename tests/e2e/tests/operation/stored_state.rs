@@ -3,7 +3,8 @@
 //! 3b041830 on, it has bans and remembered rules. From 129f0d4d on, it has a journal of bans, block lists, an exemption,
 //! a canary, the ports of a container, events, a cordon, and restricted workers.
 //! From d89bc84c on, a task has closed ports. From 7a6d972f on, it has an outage, a port that Docker assigned, and the
-//! boot unit's files.
+//! boot unit's files. From a48e3b40 on, it has named allow lists, a port that Docker chose from a range, and second
+//! copies of the bans and the boot filter.
 
 #![expect(clippy::indexing_slicing, reason = "what is not there fails the test, as it has to")]
 
@@ -51,6 +52,7 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
         ("129f0d4d", true),
         ("d89bc84c", true),
         ("7a6d972f", true),
+        ("a48e3b40", true),
     ] {
         let stored = directory_of(release);
         let states = &["state", "state-of-n2"][..=usize::from(has_identities)];
@@ -70,6 +72,9 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
             keeps_its_lists_and_exemptions(&cluster, &stored)?;
             keeps_its_cordon_and_restriction(&cluster)?;
             keeps_its_events(&cluster, &stored)?;
+        }
+        if stored.join("allow-lists.json").exists() {
+            keeps_its_allow_lists(&cluster, &stored)?;
         }
         if has_identities {
             keeps_its_identities(&cluster, &stored)?;
@@ -110,8 +115,19 @@ fn the_state_of_each_release_opens_whole() -> Result<()> {
 /// A node may boot after its binary is upgraded, and before the new agent has stored a filter.
 #[test]
 fn the_boot_unit_loads_the_filter_of_a_release() -> Result<()> {
+    boot_with_state_of("7a6d972f")?;
+
+    // The entries of a named allow list come from a file of their own.
+    let cluster = boot_with_state_of("a48e3b40")?;
+    let table = cluster.node(0).run("nft list table inet portolan_docker".split(' '))?.stdout;
+    ensure!(table.contains("100.64.8.0/24"), "{table}");
+    Ok(())
+}
+
+/// Runs the boot unit on a new node, and checks that the filter has the restrictions that every such state has.
+fn boot_with_state_of(release: &str) -> Result<Cluster> {
     let cluster = Cluster::prepare("stored-boot", Options::nodes(1))?;
-    copy_state(&cluster, 0, &directory_of("7a6d972f").join("state"))?;
+    copy_state(&cluster, 0, &directory_of(release).join("state"))?;
     cluster.cli(0, &["boot", &cluster.file(0, "state").to_string_lossy()])?;
 
     for (name, entries) in [
@@ -120,9 +136,9 @@ fn the_boot_unit_loads_the_filter_of_a_release() -> Result<()> {
         ("portolan_lists", ["198.51.100.128/25", "192.0.2.99"]),
     ] {
         let table = cluster.node(0).run(["nft", "list", "table", "inet", name])?.stdout;
-        ensure!(entries.iter().all(|entry| table.contains(entry)), "{table}");
+        ensure!(entries.iter().all(|entry| table.contains(entry)), "{release}: {table}");
     }
-    Ok(())
+    Ok(cluster)
 }
 
 /// Checks that two members without a token know each other by their old keys, and that a signer can still sign.
@@ -199,6 +215,23 @@ fn keeps_its_lists_and_exemptions(cluster: &Cluster, stored: &Path) -> Result<()
                 Ok(explained.contains(&format!("on the block list {list}")).then_some(()))
             })?;
         }
+    }
+    Ok(())
+}
+
+/// Checks that both members have the release's lists with their entries, and not the list that it removed.
+fn keeps_its_allow_lists(cluster: &Cluster, stored: &Path) -> Result<()> {
+    let before = read(&stored.join("allow-lists.json"))?;
+    let without_age = |listed: &Value| -> Vec<[Value; 3]> {
+        let fields = ["name", "entries", "node"];
+        rows(&listed["lists"]).map(|list| fields.map(|field| list[field].clone())).collect()
+    };
+    ensure!(without_age(&before).len() == 2, "{before:#}");
+
+    for node in 0..2 {
+        let now = cluster.json(node, &["allow"])?;
+        ensure!(without_age(&now) == without_age(&before), "{now:#}");
+        cluster.wait_list_problems(node, &[])?;
     }
     Ok(())
 }
