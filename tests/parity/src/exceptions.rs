@@ -29,12 +29,22 @@ const INTENDED: &[Intended] = &[
     Intended {
         difference: "A port published with the `portolan.publish` label answers on every node",
         reason: "That is what the label is for. To keep a port on one node, name that node's address in the label",
-        patterns: &["matrix: * -> plain-web at port of n1 on *: opens 80/*"],
+        patterns: &[
+            "matrix: * -> plain-web at port of n1 on *: opens 80/*",
+            "ports: * -> no-icc-web at port of n1 on *: opens 80/*",
+            "ports: * -> dual-stack-web at port of n1 on *: opens 80/*",
+            "ports: process on n1 -> loopback-web at port of n1 on loopback: opens 80/*",
+        ],
     },
     Intended {
         difference: "If a port is published with `portolan.publish`, another machine cannot reach it at the container's own address, even with a route to Docker's bridge",
         reason: "Clients use the published port. Docker 28 closed the same path for `-p`",
-        patterns: &["matrix: neighbour of n2 -> plain-web at bridge: closes *"],
+        patterns: &[
+            "matrix: neighbour of n2 -> plain-web at bridge: closes *",
+            "ports: neighbour of n2 -> *-web at bridge: closes *",
+            "ports: neighbour of n2 -> no-icc-web at no-icc: closes *",
+            "ports: neighbour of n2 -> dual-stack-web at dual-stack: closes *",
+        ],
     },
     Intended {
         difference: "`portolan.allow` and `portolan.from` refuse the clients and callers that they do not name, including a node's own processes",
@@ -57,6 +67,7 @@ const INTENDED: &[Intended] = &[
             "matrix: process on n* -> api at a foreign address*: opens *",
             "matrix: process on n* -> blog-admin at a foreign address*: opens *",
             "matrix: process on n* -> shop-db at a foreign address*: opens *",
+            "ports: process on n1 -> *-web at a foreign address*: opens *",
         ],
     },
     Intended {

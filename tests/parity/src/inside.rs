@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::{
     answers::{Answer, Answers, Difference, Selection, reference},
@@ -58,28 +58,36 @@ pub(crate) fn workloads() -> Vec<Workload> {
 }
 
 pub(crate) fn observe(world: &World, is_selected: Selection) -> Result<Answers> {
-    let containers = world.containers()?;
+    let workloads = workloads();
     let mut answers = Answers::new();
-    for workload in workloads() {
+    for (workload, container) in workloads.iter().zip(world.containers_of(&workloads)?) {
+        answers.append(&mut look_around(world, &container, is_selected)?);
+
         let name = &workload.name;
-        let container = containers.iter().find(|container| container.name == *name);
-        let container = container.with_context(|| format!("{name} does not run"))?;
-
-        for (what, lookup) in LOOKUPS {
-            let question = format!("{name}: {what}");
-            if is_selected(&question) {
-                answers.insert(question, Answer::new(look_up(world, container, lookup)?));
-            }
-        }
-
         let question = format!("{name}: {PEER}");
-        let port = workload.ports.first().filter(|_| world.serves(&workload));
+        let port = workload.ports.first().filter(|_| world.serves(workload));
         if let Some((port, _)) = port.filter(|_| is_selected(&question)) {
             let server = world.cluster.node(0).at(*port);
             let peer = wait_for_peer(&world.client(), server)?;
             let is_real = peer == world.cluster.client.ipv4();
             let value = if is_real { "the client's own" } else { world.networks.name(peer) };
             answers.insert(question, Answer::new(value));
+        }
+    }
+    Ok(answers)
+}
+
+/// Makes the selected lookups in a container.
+pub(crate) fn look_around(
+    world: &World,
+    container: &Container,
+    is_selected: Selection,
+) -> Result<Answers> {
+    let mut answers = Answers::new();
+    for (what, lookup) in LOOKUPS {
+        let question = format!("{}: {what}", container.name);
+        if is_selected(&question) {
+            answers.insert(question, Answer::new(look_up(world, container, lookup)?));
         }
     }
     Ok(answers)

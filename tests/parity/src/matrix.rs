@@ -21,14 +21,12 @@ use crate::{
 };
 use calls::{Call, Outcome, Routing};
 use order::Reach;
-use routes::OwnRoutes;
 use targets::{Scope, Target};
 
 pub(crate) use order::{check_controls, merge};
+pub(crate) use routes::OwnRoutes;
 pub(crate) use targets::{BALANCER, needs_ipvs};
 
-/// The container that sets its own routes.
-const ROUTER: &str = "blog-admin";
 /// The service with an allow list.
 const RESTRICTED: &str = "shop-db";
 /// The machine outside the Swarm, which is the only one on that list.
@@ -47,7 +45,7 @@ pub(crate) fn workloads() -> Vec<Workload> {
             .label("portolan.allow=10.77.0.101,fd77::101"),
         probe("shop-job", Kind::Task(0)).on("shop"),
         probe("blog-web", Kind::Task(0)).on("blog").publish(8003, PUBLIC_PORT),
-        probe(ROUTER, Kind::Task(1))
+        probe("blog-admin", Kind::Task(1))
             .on("blog")
             .publish(8004, PUBLIC_PORT)
             .options("--cap-add NET_ADMIN"),
@@ -58,14 +56,17 @@ pub(crate) fn workloads() -> Vec<Workload> {
     ]
 }
 
-/// Makes the calls of the selected questions.
-pub(crate) fn observe(world: &World, is_selected: Selection) -> Result<Answers> {
-    let workloads = workloads();
+/// Makes the calls of the selected questions, to and from these workloads.
+pub(crate) fn observe(
+    world: &World,
+    workloads: &[Workload],
+    is_selected: Selection,
+) -> Result<Answers> {
     let mut containers = world.containers()?;
     containers.retain(|container| workloads.iter().any(|load| load.name == container.name));
     ensure!(containers.len() == workloads.len(), "only these containers run: {containers:?}");
 
-    let targets = targets::discover(world, &containers)?;
+    let targets = targets::discover(world, workloads, &containers)?;
     let sources = sources(world, &containers);
     let rows = in_parallel(&sources, |source| call_from(world, source, &targets, is_selected))?;
     Ok(rows.into_iter().flatten().collect())
@@ -137,7 +138,8 @@ fn call_from(
     let mut own_ipv6 = source.netns.addresses()?;
     own_ipv6.retain(|address| address.is_ipv6() && !source.is_host_process);
 
-    let routes = (source.name == ROUTER).then(|| OwnRoutes::add(&source.netns)).transpose()?;
+    let sets_routes = world.workloads.iter().any(|it| it.name == source.name && it.sets_routes());
+    let routes = sets_routes.then(|| OwnRoutes::add(&source.netns)).transpose()?;
     let mut outcomes = vec![Outcome::Closed; targets.len()];
     for _ in 0..ROUNDS {
         let mut calls = Vec::new();

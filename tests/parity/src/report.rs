@@ -34,14 +34,14 @@ impl Report {
         println!("answers of {subject}: {}", answers.len());
     }
 
-    /// Prints each answer with its carriers. Of the matrix, it prints only how many answers each carrier has.
+    /// Prints each answer with its carriers. Of the large subjects, it prints only how many answers each carrier has.
     pub(crate) fn answers(&self, title: &str, subject: Subject, answers: &Answers) {
         self.progress(&format!("{title}, {subject}: {} answers", answers.len()));
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for (question, answer) in answers {
             let carriers: Vec<String> = answer.carriers.iter().map(ToString::to_string).collect();
             let carriers = carriers.join(" and ");
-            if subject == Subject::Matrix {
+            if matches!(subject, Subject::Matrix | Subject::Ports | Subject::Names) {
                 *counts.entry(carriers).or_default() += 1;
             } else if carriers.is_empty() {
                 println!("        {question}: {}", answer.value);

@@ -8,6 +8,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use crate::{
     answers::Answers,
     changes::{self, Change},
+    names,
     report::Report,
     scenario::{Reference, Scenario},
     settings::{self, Subject},
@@ -50,9 +51,10 @@ fn compare_steady_state(
     subjects: &[Subject],
     reference: Reference,
 ) -> Result<()> {
-    let scenarios =
-        subjects.iter().filter_map(|subject| Scenario::new(*subject, reference).transpose());
-    let scenarios = scenarios.collect::<Result<Vec<_>>>()?;
+    let mut scenarios = Vec::new();
+    for subject in subjects {
+        scenarios.extend(Scenario::of(*subject, reference)?);
+    }
     if scenarios.is_empty() {
         return Ok(());
     }
@@ -60,6 +62,8 @@ fn compare_steady_state(
     raise_file_limit()?;
     let mut world = World::start(scenarios.iter().flat_map(Scenario::workloads).collect())?;
     report.progress(&format!("{} containers run", world.workloads.len()));
+    let _resolvers =
+        subjects.contains(&Subject::Names).then(|| names::start_resolvers(&world)).transpose()?;
 
     let mut references = Vec::new();
     for scenario in &scenarios {
@@ -68,7 +72,7 @@ fn compare_steady_state(
             Reference::Stored => scenario.stored_reference(&world)?,
         };
         report.answers("Docker alone", scenario.subject(), &docker);
-        if reference == Reference::Observed {
+        if reference == Reference::Observed && scenario.has_stored_answers() {
             Report::export(scenario.subject(), &docker);
         }
         references.push(docker);

@@ -9,7 +9,7 @@ use anyhow::Result;
 
 use crate::{
     answers::{self, Answers, Difference, Selection, WORKS},
-    inside, matrix,
+    inside, matrix, names, ports,
     report::Report,
     servers::{self, Catalogue},
     settings::{Subject, stretched},
@@ -33,23 +33,43 @@ pub(crate) enum Reference {
 pub(crate) enum Scenario {
     Matrix,
     Inside,
+    /// The matrix among the containers of the subject `ports`.
+    PortPaths,
+    /// The addresses that those containers have, see and show.
+    PortAddresses,
+    Names,
     Servers(Catalogue),
 }
 
 impl Scenario {
-    pub(crate) fn new(subject: Subject, reference: Reference) -> Result<Option<Self>> {
-        Ok(Some(match subject {
-            Subject::Matrix => Self::Matrix,
-            Subject::Inside => Self::Inside,
-            Subject::Servers => Self::Servers(Catalogue::load(reference == Reference::Stored)?),
-            Subject::Sockets | Subject::Changes => return Ok(None),
-        }))
+    pub(crate) fn of(subject: Subject, reference: Reference) -> Result<Vec<Self>> {
+        Ok(match subject {
+            Subject::Matrix => vec![Self::Matrix],
+            Subject::Inside => vec![Self::Inside],
+            Subject::Ports => vec![Self::PortPaths, Self::PortAddresses],
+            Subject::Names => vec![Self::Names],
+            Subject::Servers => {
+                vec![Self::Servers(Catalogue::load(reference == Reference::Stored)?)]
+            }
+            Subject::Sockets | Subject::Changes => Vec::new(),
+        })
+    }
+
+    /// Returns true if the quick run needs some of Docker's answers from the virtual machine.
+    pub(crate) fn has_stored_answers(&self) -> bool {
+        matches!(self, Self::Matrix | Self::Inside | Self::Servers(_))
+    }
+
+    fn is_matrix(&self) -> bool {
+        matches!(self, Self::Matrix | Self::PortPaths)
     }
 
     pub(crate) fn subject(&self) -> Subject {
         match self {
             Self::Matrix => Subject::Matrix,
             Self::Inside => Subject::Inside,
+            Self::PortPaths | Self::PortAddresses => Subject::Ports,
+            Self::Names => Subject::Names,
             Self::Servers(_) => Subject::Servers,
         }
     }
@@ -58,22 +78,31 @@ impl Scenario {
         match self {
             Self::Matrix => matrix::workloads(),
             Self::Inside => inside::workloads(),
+            Self::PortPaths => ports::workloads(),
+            // It observes the containers of `PortPaths`.
+            Self::PortAddresses => Vec::new(),
+            Self::Names => names::workloads(),
             Self::Servers(catalogue) => catalogue.workloads(),
         }
     }
 
     fn observe(&self, world: &World, is_selected: Selection) -> Result<Answers> {
         match self {
-            Self::Matrix => matrix::observe(world, is_selected),
+            Self::Matrix | Self::PortPaths => {
+                matrix::observe(world, &self.workloads(), is_selected)
+            }
             Self::Inside => inside::observe(world, is_selected),
+            Self::PortAddresses => ports::observe_addresses(world, is_selected),
+            Self::Names => names::observe(world, is_selected),
             Self::Servers(catalogue) => catalogue.observe(world, is_selected),
         }
     }
 
     fn judge(&self, docker: &Answers, portolan: &Answers) -> Result<Vec<Difference>> {
         match self {
-            Self::Matrix => matrix::judge(docker, portolan),
-            Self::Inside => inside::judge(docker, portolan),
+            Self::Matrix | Self::PortPaths => matrix::judge(docker, portolan),
+            Self::Inside | Self::Names => inside::judge(docker, portolan),
+            Self::PortAddresses => ports::judge_addresses(docker, portolan),
             Self::Servers(_) => answers::failures(docker, portolan),
         }
     }
@@ -95,8 +124,8 @@ impl Scenario {
             for (question, later) in
                 self.observe(world, &|question| questions.contains(question))?
             {
-                let answer = match (self, answers.get(&question)) {
-                    (Self::Matrix, Some(earlier)) => matrix::merge(earlier, later),
+                let answer = match answers.get(&question) {
+                    Some(earlier) if self.is_matrix() => matrix::merge(earlier, later),
                     _ => later,
                 };
                 answers.insert(question, answer);
@@ -114,8 +143,8 @@ impl Scenario {
         let mut previous = Answers::new();
         let answers = self.observe_until_settled(world, |answers| {
             // Nothing says what the matrix should be, so it is complete once a repetition adds no path.
-            let is_growing = matches!(self, Self::Matrix)
-                && answers::lines(answers).ne(answers::lines(&previous));
+            let is_growing =
+                self.is_matrix() && answers::lines(answers).ne(answers::lines(&previous));
             previous.clone_from(answers);
 
             let unsettled = answers
@@ -124,15 +153,19 @@ impl Scenario {
             Ok(unsettled.map(|(question, _)| question.clone()).collect())
         })?;
 
-        if matches!(self, Self::Matrix) {
+        if self.is_matrix() {
             matrix::check_controls(&answers)?;
         }
         Ok(answers)
     }
 
-    /// Returns Docker's answers on a kernel with IPVS.
+    /// Returns Docker's own answers. A scenario with stored answers needs IPVS for that.
     pub(crate) fn observed_reference(&self, world: &World) -> Result<Answers> {
-        if let Self::Matrix | Self::Inside = self {
+        if let Self::Names = self {
+            names::wait_resolved(world)?;
+            return self.observe_docker(world, |_, value| value == names::NO_RESPONSE);
+        }
+        if !matches!(self, Self::Servers(_)) {
             return self.observe_docker(world, |_, _| false);
         }
         let docker = self.observe_docker(world, |_, value| value != WORKS)?;
@@ -145,13 +178,17 @@ impl Scenario {
     /// Docker's versions differ in their firewall rules and resolver files. So wherever the matrix and the inside view
     /// need no IPVS, the engine under test gives its own answer.
     pub(crate) fn stored_reference(&self, world: &World) -> Result<Answers> {
+        if !self.has_stored_answers() {
+            return self.observed_reference(world);
+        }
+
         let mut stored = answers::stored(self.subject())?;
         let stored_value =
             |question: &str| stored.get(question).map(|answer| answer.value.as_str());
         let needs_ipvs = match self {
             Self::Matrix => matrix::needs_ipvs,
             Self::Inside => inside::needs_ipvs,
-            Self::Servers(_) => {
+            _ => {
                 // This only waits for the servers, which have to start before the installation.
                 self.observe_docker(world, |question, value| {
                     value != WORKS && stored_value(question) == Some(WORKS)

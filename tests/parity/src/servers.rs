@@ -17,7 +17,7 @@ use crate::{
     carrier::TrackedFlows,
     netns::in_parallel,
     settings::{self, stretched},
-    workload::{Kind, Workload},
+    workload::{Exposure, Kind, Workload},
     world::World,
 };
 
@@ -125,6 +125,8 @@ impl Server {
             name: format!("{}-{suffix}", self.name),
             kind,
             network: None,
+            exposure: Exposure::AllAddresses,
+            resolver: None,
             ports: (first_port..).zip(targets).collect(),
             options: mounts.chain(capabilities).collect::<Vec<_>>().join(" "),
             labels: Vec::new(),

@@ -9,14 +9,23 @@ use anyhow::{Context, Result};
 pub(crate) enum Subject {
     Matrix,
     Inside,
+    Ports,
+    Names,
     Sockets,
     Servers,
     Changes,
 }
 
 impl Subject {
-    const ALL: [Self; 5] =
-        [Self::Matrix, Self::Inside, Self::Sockets, Self::Servers, Self::Changes];
+    const ALL: [Self; 7] = [
+        Self::Matrix,
+        Self::Inside,
+        Self::Ports,
+        Self::Names,
+        Self::Sockets,
+        Self::Servers,
+        Self::Changes,
+    ];
 
     /// Returns the subjects in `PARITY_SUBJECTS`, or all.
     pub(crate) fn selected() -> Result<Vec<Self>> {
@@ -28,7 +37,7 @@ impl Subject {
         let parse = |name: &String| {
             let subject = Self::ALL.into_iter().find(|subject| subject.to_string() == *name);
             subject.with_context(|| {
-                format!("unknown subject {name}: use matrix, inside, sockets, servers or changes")
+                format!("unknown subject {name}: use matrix, inside, ports, names, sockets, servers or changes")
             })
         };
         names.iter().map(parse).collect()
@@ -40,6 +49,8 @@ impl fmt::Display for Subject {
         f.write_str(match self {
             Self::Matrix => "matrix",
             Self::Inside => "inside",
+            Self::Ports => "ports",
+            Self::Names => "names",
             Self::Sockets => "sockets",
             Self::Servers => "servers",
             Self::Changes => "changes",

@@ -1,6 +1,10 @@
 //! The services and containers of a scenario, and the Docker commands that create them.
 
-use std::{fmt, str::FromStr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+    str::FromStr,
+};
 
 use anyhow::{Context, Result, bail};
 use portolan_testbed::Protocol;
@@ -11,16 +15,21 @@ pub(crate) const IMAGE: &str = "parity:1";
 pub(crate) const PUBLIC_PORT: u16 = 80;
 /// The port at which the probe also listens, and which nobody publishes.
 pub(crate) const PRIVATE_PORT: u16 = 9000;
+/// The address of Portolan's DNS server.
+const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
 
 /// A Swarm service or a plain container.
 #[derive(Debug, Clone)]
 pub(crate) struct Workload {
     pub(crate) name: String,
     pub(crate) kind: Kind,
-    pub(crate) network: Option<&'static str>,
+    pub(crate) network: Option<Network>,
     /// Each published port with its target.
     pub(crate) ports: Vec<(u16, Port)>,
-    /// Options that `docker service create` and `docker run` both take.
+    pub(crate) exposure: Exposure,
+    /// The DNS server in `--dns`. The replacement names Portolan's server instead.
+    pub(crate) resolver: Option<Ipv4Addr>,
+    /// Options for `docker service create` or `docker run`.
     pub(crate) options: String,
     /// Labels that Docker ignores.
     pub(crate) labels: Vec<String>,
@@ -38,6 +47,24 @@ pub(crate) enum Kind {
     Container(usize),
 }
 
+/// Where a workload's ports are published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exposure {
+    AllAddresses,
+    /// At one address of a plain container's node.
+    At(IpAddr),
+    /// On a task's own node, where Docker keeps serving them.
+    HostMode,
+}
+
+/// A Docker network, with its options for `docker network create`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Network {
+    pub(crate) name: &'static str,
+    pub(crate) is_overlay: bool,
+    pub(crate) options: &'static str,
+}
+
 /// A port with its protocol, such as `53/udp`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Port {
@@ -53,14 +80,31 @@ impl Workload {
             kind,
             network: None,
             ports: Vec::new(),
+            exposure: Exposure::AllAddresses,
+            resolver: None,
             options: String::new(),
             labels: Vec::new(),
             command: probe_command(name, "exit"),
         }
     }
 
-    pub(crate) fn on(mut self, network: &'static str) -> Self {
+    /// Attaches the workload to an overlay network without options.
+    pub(crate) fn on(self, name: &'static str) -> Self {
+        self.attached(Network::overlay(name, ""))
+    }
+
+    pub(crate) fn attached(mut self, network: Network) -> Self {
         self.network = Some(network);
+        self
+    }
+
+    pub(crate) fn exposed(mut self, exposure: Exposure) -> Self {
+        self.exposure = exposure;
+        self
+    }
+
+    pub(crate) fn resolver(mut self, address: Ipv4Addr) -> Self {
+        self.resolver = Some(address);
         self
     }
 
@@ -73,7 +117,7 @@ impl Workload {
     }
 
     pub(crate) fn options(mut self, options: &str) -> Self {
-        options.clone_into(&mut self.options);
+        self.options = format!("{} {options}", self.options);
         self
     }
 
@@ -92,6 +136,11 @@ impl Workload {
         !matches!(self.kind, Kind::Container(_))
     }
 
+    /// Returns true if the container may give itself routes.
+    pub(crate) fn sets_routes(&self) -> bool {
+        self.options.contains("NET_ADMIN")
+    }
+
     /// Returns the command that creates the workload with Docker alone.
     pub(crate) fn create(&self) -> String {
         let ports: String = self.mappings().map(|mapping| format!(" -p {mapping}")).collect();
@@ -106,14 +155,17 @@ impl Workload {
             Kind::Replicated => format!("{service} --replicas 2 --replicas-max-per-node 1"),
             Kind::Container(_) => "docker run -d".to_owned(),
         };
-        format!("{verb}{ports} {}", self.arguments())
+        let dns = self.resolver.map(|address| format!(" --dns {address}")).unwrap_or_default();
+        format!("{verb}{ports}{dns} {}", self.arguments())
     }
 
     /// Returns the command that replaces the workload's containers once Portolan is installed.
     pub(crate) fn replace(&self) -> String {
         let name = &self.name;
         if self.is_service() {
-            return format!("docker service update -dq --no-resolve-image --force {name}");
+            let dns = self.resolver.map(|old| format!("--dns-rm {old} --dns-add {DNS_ADDRESS}"));
+            let dns = dns.unwrap_or_default();
+            return format!("docker service update -dq --no-resolve-image --force {dns} {name}");
         }
 
         let mut labels = self.label_options();
@@ -121,11 +173,19 @@ impl Workload {
             labels += " --label portolan.publish=";
             labels += &self.mappings().collect::<Vec<_>>().join(",");
         }
-        format!("docker rm -f {name} && docker run -d{labels} {}", self.arguments())
+        let dns = self.resolver.map(|_| format!(" --dns {DNS_ADDRESS}")).unwrap_or_default();
+        format!("docker rm -f {name} && docker run -d{labels}{dns} {}", self.arguments())
     }
 
     fn mappings(&self) -> impl Iterator<Item = String> {
-        self.ports.iter().map(|(published, target)| format!("{published}:{target}"))
+        self.ports.iter().map(|(published, target)| match self.exposure {
+            Exposure::AllAddresses => format!("{published}:{target}"),
+            Exposure::At(address) => format!("{address}:{published}:{target}"),
+            Exposure::HostMode => {
+                let Port { number, protocol } = target;
+                format!("mode=host,published={published},target={number},protocol={protocol}")
+            }
+        })
     }
 
     fn label_options(&self) -> String {
@@ -134,8 +194,20 @@ impl Workload {
 
     fn arguments(&self) -> String {
         let Self { name, options, command, .. } = self;
-        let network = self.network.map(|name| format!("--network {name}")).unwrap_or_default();
+        let network = self.network.map(|network| format!("--network {}", network.name));
+        let network = network.unwrap_or_default();
         format!("--name {name} {network} {options} {IMAGE} {command}")
+    }
+}
+
+impl Network {
+    pub(crate) const fn overlay(name: &'static str, options: &'static str) -> Self {
+        Self { name, is_overlay: true, options }
+    }
+
+    /// Returns a bridge that each node gets. The options have to name its subnets, so that the nodes agree on them.
+    pub(crate) const fn bridge(name: &'static str, options: &'static str) -> Self {
+        Self { name, is_overlay: false, options }
     }
 }
 

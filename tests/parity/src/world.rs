@@ -17,7 +17,7 @@ use crate::{
     netns::{Netns, in_parallel},
     networks::Networks,
     settings::stretched,
-    workload::{IMAGE, Kind, PUBLIC_PORT, Workload},
+    workload::{Exposure, IMAGE, Kind, PUBLIC_PORT, Workload},
 };
 
 pub(crate) const NODES: usize = 2;
@@ -68,10 +68,7 @@ impl World {
             neighbours.push(neighbour);
         }
 
-        let overlays: BTreeSet<_> = workloads.iter().filter_map(|load| load.network).collect();
-        for name in overlays {
-            cluster.docker(0, &format!("network create -d overlay {name}"))?;
-        }
+        create_networks(&cluster, &workloads)?;
         let networks = wait_until(CHANGE_TIMEOUT, "each node has Swarm's balancer", || {
             let networks = inspect_networks(&cluster)?;
             Ok((networks.balancers.len() == NODES).then_some(networks))
@@ -134,6 +131,18 @@ impl World {
         Ok(containers)
     }
 
+    /// Returns one container of each workload, in their order.
+    pub(crate) fn containers_of(&self, workloads: &[Workload]) -> Result<Vec<Container>> {
+        let containers = self.containers()?;
+        let find = |Workload { name, .. }: &Workload| {
+            let container = containers.iter().find(|container| container.name == *name);
+            container
+                .cloned()
+                .with_context(|| format!("{name} does not run\n{}", self.cluster.docker_state()))
+        };
+        workloads.iter().map(find).collect()
+    }
+
     /// Waits until the workloads have all their containers, and none of `previous` is among them.
     pub(crate) fn wait_running(
         &self,
@@ -155,12 +164,13 @@ impl World {
 
     /// Returns false for the ports of a Swarm without IPVS, which are dead until Portolan serves them.
     pub(crate) fn serves(&self, workload: &Workload) -> bool {
-        self.has_ipvs || self.phase != Phase::DockerAlone || !workload.is_service()
+        self.has_ipvs || self.phase != Phase::DockerAlone || self.is_engine_port(workload)
     }
 
-    /// Returns true if the workload's ports are those of `docker run -p`.
+    /// Returns true if the workload's ports are those of `docker run -p`, or in host mode.
     pub(crate) fn is_engine_port(&self, workload: &Workload) -> bool {
-        !workload.is_service() && self.phase != Phase::Replaced
+        workload.exposure == Exposure::HostMode
+            || !workload.is_service() && self.phase != Phase::Replaced
     }
 
     /// Waits until the probes answer at their published ports, and no longer through Swarm's mesh once Portolan is
@@ -172,13 +182,18 @@ impl World {
             let Some((port, _)) = public else { continue };
             let nodes = match workload.kind {
                 Kind::Container(node) => node..node + 1,
+                Kind::Task(node) if workload.exposure == Exposure::HostMode => node..node + 1,
                 Kind::Task(_) | Kind::Replicated => 0..NODES,
             };
 
-            for address in nodes.map(|node| self.cluster.node(node).at(*port)) {
+            for node in nodes {
+                let (client, address) = match workload.exposure {
+                    Exposure::At(ip) if ip.is_loopback() => (self.host(node), (ip, *port).into()),
+                    _ => (self.client(), self.cluster.node(node).at(*port)),
+                };
                 let what = format!("{} answers at {address}", workload.name);
                 wait_until(CHANGE_TIMEOUT, what, || {
-                    let peer = self.client().enter(|| ask_peer(address, "who"))?;
+                    let peer = client.enter(|| ask_peer(address, "who"))?;
                     let is_mesh = Carrier::from_peer(&self.networks, peer, false) == Carrier::Mesh;
                     ensure!(self.phase == Phase::DockerAlone || !is_mesh, "Swarm's mesh answers");
                     Ok(Some(()))
@@ -233,6 +248,17 @@ pub(crate) fn wait_for_peer(from: &Netns, server: SocketAddr) -> Result<IpAddr> 
     wait_until(CHANGE_TIMEOUT, format!("{server} answers"), || {
         from.enter(|| ask_peer(server, "who")).map(Some)
     })
+}
+
+fn create_networks(cluster: &Cluster, workloads: &[Workload]) -> Result<()> {
+    let networks: BTreeSet<_> = workloads.iter().filter_map(|load| load.network).collect();
+    for network in networks {
+        let (driver, nodes) = if network.is_overlay { ("overlay", 1) } else { ("bridge", NODES) };
+        let line =
+            format!("docker network create -d {driver} {} {}", network.options, network.name);
+        in_parallel(0..nodes, |node| installation::sh(cluster.engine(node)?, &line))?;
+    }
+    Ok(())
 }
 
 fn inspect_networks(cluster: &Cluster) -> Result<Networks> {

@@ -10,7 +10,7 @@ use crate::netns::Netns;
 const FIRST_TABLE: u32 = 7000;
 
 /// Routing tables in a container, each with one default route.
-pub(super) struct OwnRoutes<'a> {
+pub(crate) struct OwnRoutes<'a> {
     netns: &'a Netns,
     routes: BTreeSet<Route>,
 }
@@ -23,7 +23,7 @@ struct Route {
 }
 
 impl<'a> OwnRoutes<'a> {
-    pub(super) fn add(netns: &'a Netns) -> Result<Self> {
+    pub(crate) fn add(netns: &'a Netns) -> Result<Self> {
         let mut routes = BTreeSet::new();
         for route in netns.routes()? {
             let Some(link) = route.dev.filter(|link| link != "lo") else { continue };
@@ -41,12 +41,12 @@ impl<'a> OwnRoutes<'a> {
     }
 
     /// Returns the marks of all routes that can lead to an address.
-    pub(super) fn marks(&self, address: IpAddr) -> impl Iterator<Item = u32> {
+    pub(crate) fn marks(&self, address: IpAddr) -> impl Iterator<Item = u32> {
         let tables = self.routes.iter().zip(FIRST_TABLE..);
         tables.filter(move |(route, _)| route.is_ipv6 == address.is_ipv6()).map(|(_, mark)| mark)
     }
 
-    pub(super) fn remove(self) -> Result<()> {
+    pub(crate) fn remove(self) -> Result<()> {
         self.change("del")
     }
 

@@ -11,7 +11,7 @@ use crate::{
     carrier::Carrier,
     container::Container,
     networks::LAN,
-    workload::Port,
+    workload::{Port, Workload},
     world::{CHANGE_TIMEOUT, NODES, Phase, World},
 };
 
@@ -68,8 +68,12 @@ pub(crate) fn needs_ipvs(question: &str) -> bool {
     question.contains(PUBLISHED) && !question.contains("-> plain") || question.contains(VIRTUAL)
 }
 
-pub(super) fn discover<'a>(world: &World, containers: &'a [Container]) -> Result<Vec<Target<'a>>> {
-    let entrances = entrances(world)?;
+pub(super) fn discover<'a>(
+    world: &World,
+    workloads: &[Workload],
+    containers: &'a [Container],
+) -> Result<Vec<Target<'a>>> {
+    let entrances = entrances(world, workloads)?;
     let virtual_addresses = virtual_addresses(world)?;
     let mut targets = Vec::new();
 
@@ -115,14 +119,23 @@ fn name(world: &World, address: IpAddr) -> String {
     format!("{}{family}", world.networks.name(address))
 }
 
-/// Returns each address of a node at which a published port might answer.
-fn entrances(world: &World) -> Result<Vec<(IpAddr, String, Scope)>> {
+/// Returns each address of a node at which a published port might answer. The bridges of other subjects are left
+/// out, so that the questions do not depend on which subjects run.
+fn entrances(world: &World, workloads: &[Workload]) -> Result<Vec<(IpAddr, String, Scope)>> {
+    let is_used_by = |workloads: &[Workload], ip: IpAddr| {
+        let mut networks = workloads.iter().filter_map(|workload| workload.network);
+        networks.any(|network| network.name == world.networks.name(ip))
+    };
+
     let mut entrances = Vec::new();
     for node in 0..NODES {
         let way = |place: &str| format!("{PUBLISHED} n{} on {place}", node + 1);
         entrances.push((Ipv4Addr::LOCALHOST.into(), way("loopback"), Scope::Loopback(node)));
 
         for ip in world.host(node).addresses()? {
+            if is_used_by(&world.workloads, ip) && !is_used_by(workloads, ip) {
+                continue;
+            }
             let is_lan = world.networks.name(ip) == LAN;
             let scope = if is_lan { Scope::Global } else { Scope::Node(node) };
             entrances.push((ip, way(&name(world, ip)), scope));
