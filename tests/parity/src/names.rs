@@ -140,15 +140,15 @@ fn describe(world: &World, owners: &BTreeMap<IpAddr, String>, response: &Respons
         return "truncated".to_owned();
     }
 
-    let describe_data = |data: &str| match data.parse::<IpAddr>() {
-        Ok(address) => match (owners.get(&address), world.networks.name(address)) {
+    let describe_data = |data: &str| {
+        let Ok(address) = data.parse::<IpAddr>() else {
+            let labels = data.split('.').filter(|label| label.len() != TASK_ID_LENGTH);
+            return labels.collect::<Vec<_>>().join(".");
+        };
+        match (owners.get(&address), world.networks.name(address)) {
             (Some(owner), _) => format!("of {owner}"),
             (None, OVERLAY) => "of a service".to_owned(),
             (None, _) => address.to_string(),
-        },
-        Err(_) => {
-            let labels = data.split('.').filter(|label| label.len() != TASK_ID_LENGTH);
-            labels.collect::<Vec<_>>().join(".")
         }
     };
     let records = response.records.iter();

@@ -111,7 +111,7 @@ impl Overlay {
             found.push(Disagreement::NoContainerLink { network: network() });
         }
         let is_own = |subnet| self.network.gateways.iter().any(|ip| is_in(subnet, *ip));
-        if !self.network.gateways.is_empty() && !links.subnets.iter().any(is_own) {
+        if !self.network.gateways.is_empty() && !links.subnets.iter().copied().any(is_own) {
             found.push(Disagreement::NoSubnet { network: network() });
         }
         found.extend(self.judge_vxlan(links, kernel.has_neighbours, swarm_ports));
@@ -176,6 +176,6 @@ impl Overlay {
     }
 }
 
-fn is_in(subnet: &ipnetwork::Ipv4Network, ip: IpAddr) -> bool {
+fn is_in(subnet: ipnetwork::Ipv4Network, ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V4(ip) if subnet.contains(ip))
 }

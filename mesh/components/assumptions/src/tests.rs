@@ -186,14 +186,14 @@ const HEALTHY: &[(&str, Change)] = &[
     ("a flush of the filter table", |world| world.set_rules(NAT)),
     ("a flush of the nat table", |world| world.set_rules(FILTER)),
     ("a user's chain after a flush", |world| {
-        world.edit_rules("DOCKER-FORWARD", "DOCKER-USER-DENY")
+        world.edit_rules("DOCKER-FORWARD", "DOCKER-USER-DENY");
     }),
     ("a user's own NAT", |world| {
-        world.set_rules(&NAT.replace("DOCKER", "MINE").replace("172.18", "10.9"))
+        world.set_rules(&NAT.replace("DOCKER", "MINE").replace("172.18", "10.9"));
     }),
     ("SCTP", |world| world.edit_rules("-p tcp -m tcp --dport 80", "-p sctp -m sctp --dport 80")),
     ("a container has the mesh's port", |world| {
-        world.edit_rules("172.18.0.2:80", "172.17.0.3:8080")
+        world.edit_rules("172.18.0.2:80", "172.17.0.3:8080");
     }),
     ("firewalld", |world| world.set_engine("nftables+firewalld", 7789)),
     ("an old engine", |world| world.set_engine("", 0)),
@@ -220,7 +220,7 @@ const HEALTHY: &[(&str, Change)] = &[
         world.overlay().sandboxes.extend(["vpn".into()]);
     }),
     ("a container has left its cgroup", |world| {
-        world.evidence.node.own_cgroups = vec![false, true]
+        world.evidence.node.own_cgroups = vec![false, true];
     }),
 ];
 

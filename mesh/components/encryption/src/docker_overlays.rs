@@ -224,7 +224,7 @@ fn own_end(
 /// Returns true if another node seems to have guessed its address: Docker sends nothing there, but sends to an address that no
 /// node has announced. If this node announced its true address, the two would drop each other's packets.
 fn has_wrong_peer(snapshot: &Snapshot, remotes: &BTreeSet<IpAddr>) -> bool {
-    let address = |node: &Arc<Node>| Some(IpAddr::from(node.docker_part()?.end?.address));
+    let address = |node: &Node| Some(IpAddr::from(node.docker_part()?.end?.address));
     let announced: BTreeSet<IpAddr> =
         snapshot.all_nodes().filter_map(|(_, node)| address(node)).collect();
     let mut guessed = guessing_nodes(snapshot).filter_map(address);
@@ -232,9 +232,9 @@ fn has_wrong_peer(snapshot: &Snapshot, remotes: &BTreeSet<IpAddr>) -> bool {
 }
 
 /// Returns the other nodes whose agents guess their end if they cannot read Docker's links.
-pub(crate) fn guessing_nodes(snapshot: &Snapshot) -> impl Iterator<Item = &Arc<Node>> {
+pub(crate) fn guessing_nodes(snapshot: &Snapshot) -> impl Iterator<Item = &Node> {
     let others = snapshot.nodes.iter().filter(|(id, _)| **id != snapshot.me);
-    others.map(|(_, node)| node).filter(|node| !node.has(Capability::CheckedVtep))
+    others.map(|(_, node)| &**node).filter(|node| !node.has(Capability::CheckedVtep))
 }
 
 /// Returns true if every overlay network with a running container has a VXLAN link.

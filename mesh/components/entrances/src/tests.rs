@@ -380,7 +380,7 @@ fn a_mesh_that_needs_no_ipvs_is_restricted_before_docker_opens_its_port() {
 fn bans_cover_the_proxy_that_takes_ipv6_clients_to_swarms_mesh() {
     let mut node = Node { firewall: FirewallBackend::Nftables, ..Node::new() };
     node.change_web(|web| web.docker_ports = vec![PublishedPort::new(9090, 80, Protocol::Tcp)]);
-    let chains = crate::ban_scope::chains(&node.step().1.list, &[]);
+    let chains = ban_scope::chains(&node.step().1.list, &[]);
     let script: String = chains.iter().map(ToString::to_string).collect();
     let is_for_ipv6 = |rule: &str| rule.contains("9090") && rule.contains("ipv6");
     assert!(script.lines().any(is_for_ipv6), "{script}");

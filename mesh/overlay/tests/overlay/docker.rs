@@ -40,7 +40,7 @@ fn an_overlay_network_is_found_wherever_docker_keeps_it() -> Result<()> {
         symlink(other.path(), dir.join("d36af89f5705"))?;
 
         let containers = on_docker_overlays(&dir)?;
-        assert_eq!(Vec::from_iter(containers.keys()), [&dir.join("205f27497f43")], "{name}");
+        assert_eq!(containers.keys().collect::<Vec<_>>(), [&dir.join("205f27497f43")], "{name}");
         assert!(containers.values().flatten().all(|start| ID.starts_with(start)), "{name}");
         let links = DockerLinks::read(&dir);
         assert_eq!(links.of(ID).unwrap().subnets, ["10.0.1.1/24".parse()?], "{name}");

@@ -40,7 +40,8 @@ pub(crate) fn dockers_changes_appear_on_every_node_at_once(cluster: &mut Cluster
         rows.all(|row| row["node"] != "n3" || row["state"] != "healthy")
     })?;
     // If Docker has a balancer, the agents know of the drain before the signal.
-    let told = wait_until(DOCKER, "n3's tasks are stopped", || last(cluster, "kill", begin).map(Some))?;
+    let told =
+        wait_until(DOCKER, "n3's tasks are stopped", || last(cluster, "kill", begin).map(Some))?;
     times.push(("drain: no flows to n3", since(told, drained)));
     cluster.wait_served("web", 6)?;
     cluster.docker(0, "node update --availability active n3")?;

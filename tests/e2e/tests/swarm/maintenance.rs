@@ -187,7 +187,12 @@ fn a_drained_manager_is_reported_gives_its_ports_back_and_keeps_its_image() -> R
         ensure!(printed.contains("after a reboot: 8081/tcp of admin."), "{printed}");
     }
     for command in ["problems", "explain admin", &format!("explain {stranger}")] {
-        wait_printed(&cluster, 1, command, &["Swarm node n3", "8081/tcp of admin", "DOCKER-USER"])?;
+        wait_printed(
+            &cluster,
+            1,
+            command,
+            &["Swarm node n3", "8081/tcp of admin", "docs/host.md"],
+        )?;
     }
 
     // The installer has not run there, so the unit is missing.
