@@ -6,7 +6,7 @@ use portolan_e2e::{
     installation::{IMAGE, ask, load, pack, sh},
     rows,
 };
-use portolan_testbed::{Protocol, in_user_namespace, wait_until};
+use portolan_testbed::{Engine, Protocol, in_user_namespace, wait_until};
 
 #[test]
 fn the_installer_warns_and_the_relay_serves_a_swarms_ports() -> Result<()> {
@@ -35,10 +35,17 @@ fn the_installer_warns_and_the_relay_serves_a_swarms_ports() -> Result<()> {
             }
         }
 
+        let of_vips = if Engine::uses_nftables() {
+            "docker_vips_left_to_ipvs"
+        } else {
+            "docker_names_unserved"
+        };
         wait_until(PATIENCE, "the agent names what does not work", || {
             let status = ask(engine, "status")?;
-            let codes: Vec<_> = rows(&status["findings"]).map(|finding| &finding["code"]).collect();
-            ensure!(codes == ["docker_names_unserved", "user_namespace"], "{}", status["findings"]);
+            let codes = rows(&status["findings"]).map(|finding| &finding["code"]);
+            // Only recent kernels refuse the translation of a task's UDP port.
+            let codes: Vec<_> = codes.filter(|code| *code != "delivery_refused").collect();
+            ensure!(codes == [of_vips, "user_namespace"], "{}", status["findings"]);
             Ok(Some(()))
         })
     })
