@@ -19,7 +19,7 @@ impl Rules {
         })
     }
 
-    /// Returns a chain of iptables that seems to have taken the place of Docker's known forwarding chains.
+    /// Returns an iptables chain that seems to have taken the place of Docker's known forwarding chains.
     pub(crate) fn unknown_docker_chain(&self) -> Option<&str> {
         let bases = self.bases(Some(Family::V4), &[Hook::Forward]);
         let bases = bases.filter(|(table, _)| table.back_end != BackEnd::Nft);
@@ -31,7 +31,7 @@ impl Rules {
         targets.into_iter().find(|chain| resembles_dockers_chain(chain))
     }
 
-    /// Returns a table of nftables that seems to have taken the place of [`DOCKER_TABLE`].
+    /// Returns an nftables table that seems to have taken the place of [`DOCKER_TABLE`].
     pub(crate) fn unknown_docker_table(&self) -> Option<&str> {
         let bases = self.bases(Some(Family::V4), &[Hook::Forward]);
         let names: Vec<&str> = bases.map(|(table, _)| table.name.as_str()).collect();
@@ -71,13 +71,13 @@ pub(crate) fn is_dockers(chain: &str) -> bool {
         || ["FORWARD", "INGRESS", "ISOLATION", "CT", "BRIDGE", "INTERNAL"].into_iter().any(is_known)
 }
 
-/// Returns true if a chain of iptables is named as Docker might name one of its own. Users name theirs after `DOCKER-USER`.
+/// Returns true if an iptables chain is named as Docker might name one of its own. Users name theirs after `DOCKER-USER`.
 pub(crate) fn resembles_dockers_chain(name: &str) -> bool {
     let is_similar = name == "DOCKER" || name.starts_with("DOCKER-") || name.starts_with("MOBY");
     is_similar && !name.starts_with(DOCKER_USER)
 }
 
-/// Returns true if a table of nftables is named as Docker might name one of its own.
+/// Returns true if an nftables table is named as Docker might name one of its own.
 pub(crate) fn resembles_dockers_table(name: &str) -> bool {
     let is_similar = name.starts_with("docker-") || name.starts_with("moby");
     is_similar && !name.starts_with("docker-user")

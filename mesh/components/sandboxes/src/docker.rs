@@ -18,7 +18,7 @@ const SNAP_SANDBOXES: &str = "/run/snap.docker/netns";
 pub struct DockerNamespaces(PathBuf);
 
 impl DockerNamespaces {
-    /// Takes the directory from the engine's containers, or else the default of Docker or of its snap.
+    /// Takes the directory from the engine's containers, or else Docker's or its snap's default.
     pub fn of(known: Option<&EngineState>) -> Self {
         let mut containers = known.iter().flat_map(|known| &known.observed.containers);
         let parent = containers.find_map(|container| container.sandbox.as_ref()?.parent());

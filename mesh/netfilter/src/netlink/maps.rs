@@ -37,7 +37,7 @@ impl MapReader {
         open().map(Self)
     }
 
-    /// Returns a number that differs after each change of nftables in the namespace.
+    /// Returns a number that differs after each nftables change in the namespace.
     ///
     /// # Errors
     /// The kernel refuses.

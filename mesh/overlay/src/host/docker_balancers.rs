@@ -33,7 +33,7 @@ pub type BalancerTable = Vec<BTreeSet<Ipv4Addr>>;
 pub enum Balancer {
     /// IPVS, with the `iptables` back end.
     Ipvs,
-    /// A map of nftables, with the `nftables` back end.
+    /// An nftables map, with the `nftables` back end.
     Nftables,
 }
 
@@ -59,7 +59,7 @@ impl Balancer {
     }
 }
 
-/// Returns true if every balancer in a directory certainly lacks its map of nftables. Docker creates one with a network's first
+/// Returns true if every balancer in a directory certainly lacks its nftables map. Docker creates one with a network's first
 /// task, and fails to if the node's `nft` is too old.
 pub fn lacks_nft_balancers(dir: &Path) -> bool {
     let lacks_map = |path: &Path| {
