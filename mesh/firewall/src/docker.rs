@@ -71,7 +71,8 @@ pub(crate) fn is_dockers(chain: &str) -> bool {
         || ["FORWARD", "INGRESS", "ISOLATION", "CT", "BRIDGE", "INTERNAL"].into_iter().any(is_known)
 }
 
-/// Returns true if an iptables chain is named as Docker might name one of its own. Users name theirs after `DOCKER-USER`.
+/// Returns true if an iptables chain is named as Docker might name one of its own. Users name theirs after
+/// `DOCKER-USER`.
 pub(crate) fn resembles_dockers_chain(name: &str) -> bool {
     let is_similar = name == "DOCKER" || name.starts_with("DOCKER-") || name.starts_with("MOBY");
     is_similar && !name.starts_with(DOCKER_USER)

@@ -15,7 +15,8 @@ use crate::{
 };
 
 const PATH: &str = "/v1/encryption";
-/// A marker in the step's answer if its obstacles may pass. The answer is a list of lines, because the installer of 0.8 reads it too.
+/// A marker in the step's answer if its obstacles may pass. The answer is a list of lines, because the installer of 0.8
+/// reads it too.
 const MAY_PASS: &str = "the cause may pass";
 
 /// The encryption of the overlay, as a node reports it.

@@ -6,7 +6,8 @@ use portolan_overlay::Balancer;
 /// An assumption that does not hold. Networks are given by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Disagreement {
-    /// A security module or an unknown `--exec-root` hides all namespaces. That is an error only if encryption needs them.
+    /// A security module or an unknown `--exec-root` hides all namespaces. That is an error only if encryption needs
+    /// them.
     Hidden,
     NoNamespace {
         network: String,

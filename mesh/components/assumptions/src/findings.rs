@@ -49,7 +49,8 @@ impl Findings {
         self.sightings.values().all(|count| *count == CONFIRMATIONS)
     }
 
-    /// Returns one error for each assumption, with its first example. `is_encrypted` is true if Docker's networks should be.
+    /// Returns one error for each assumption, with its first example. `is_encrypted` is true if Docker's networks
+    /// should be.
     pub(crate) fn problems(&self, is_encrypted: bool) -> Vec<Problem> {
         let lasting = self.sightings.iter().filter(|(_, count)| **count == CONFIRMATIONS);
         let mut lasting: Vec<&Disagreement> = lasting.map(|(found, _)| found).collect();

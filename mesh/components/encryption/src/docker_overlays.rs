@@ -95,7 +95,8 @@ pub(crate) async fn follow(
 struct Scanner {
     scan_at: Instant,
     interval: Duration,
-    /// The setting, this node's phase, the numbers of all nodes and of those that may guess, and the managers' ports at the last scan.
+    /// The setting, this node's phase, the numbers of all nodes and of those that may guess, and the managers' ports at
+    /// the last scan.
     seen: Option<(DockerSetting, DockerPhase, usize, usize, BTreeSet<u16>)>,
     /// True while scans have to be repeated.
     is_active: bool,
@@ -221,8 +222,8 @@ fn own_end(
     })
 }
 
-/// Returns true if another node seems to have guessed its address: Docker sends nothing there, but sends to an address that no
-/// node has announced. If this node announced its true address, the two would drop each other's packets.
+/// Returns true if another node seems to have guessed its address: Docker sends nothing there, but sends to an address
+/// that no node has announced. If this node announced its true address, the two would drop each other's packets.
 fn has_wrong_peer(snapshot: &Snapshot, remotes: &BTreeSet<IpAddr>) -> bool {
     let address = |node: &Node| Some(IpAddr::from(node.docker_part()?.end?.address));
     let announced: BTreeSet<IpAddr> =
@@ -247,8 +248,8 @@ fn has_all_links(observed: &Observed, links: &DockerLinks) -> bool {
     overlays.all(|network| links.of(&network.id).is_some_and(|links| !links.ports.is_empty()))
 }
 
-/// Returns the port on which the node's links and the Swarm's managers agree. A node with neither has no overlay network yet, and
-/// takes the port of an end that is `known`.
+/// Returns the port on which the node's links and the Swarm's managers agree. A node with neither has no overlay
+/// network yet, and takes the port of an end that is `known`.
 fn data_path_port(
     of_links: &BTreeSet<u16>,
     reported: &BTreeSet<u16>,

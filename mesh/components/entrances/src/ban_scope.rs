@@ -63,7 +63,8 @@ pub(crate) fn chains(entrances: &[Entrance], bridges: &[String]) -> Vec<Chain> {
     chains
 }
 
-/// Returns the entrances at which `docker-proxy` may listen. From Docker 29.8 on, it takes the IPv6 clients of Swarm's mesh.
+/// Returns the entrances at which `docker-proxy` may listen. From Docker 29.8 on, it takes the IPv6 clients of Swarm's
+/// mesh.
 fn with_proxy(entrances: &[Entrance]) -> impl Iterator<Item = &Entrance> {
     // Such a port may belong to a process of the host, which bans leave alone.
     let failed = entrances.iter().filter(|entrance| entrance.role == Role::Failed);

@@ -6,7 +6,8 @@ use portolan_docker::observed::FirewallBackend;
 use portolan_model::{Snapshot, TaskState};
 use portolan_overlay::{Balancer, docker_peers, lacks_nft_balancers};
 
-/// Returns the balancer that an engine uses, or `None` if the kernel lacks it. Docker's own mesh and virtual addresses need one.
+/// Returns the balancer that an engine uses, or `None` if the kernel lacks it. Docker's own mesh and virtual addresses
+/// need one.
 pub fn engine_balancer(firewall: &FirewallBackend) -> Option<Balancer> {
     match firewall {
         FirewallBackend::Nftables => Some(Balancer::Nftables),
@@ -16,8 +17,8 @@ pub fn engine_balancer(firewall: &FirewallBackend) -> Option<Balancer> {
     }
 }
 
-/// Returns true if Docker's nftables balancer did not load, although a network of this node has a task for it. `dir` has Docker's
-/// namespaces. Blocks.
+/// Returns true if Docker's nftables balancer did not load, although a network of this node has a task for it. `dir`
+/// has Docker's namespaces. Blocks.
 pub(crate) fn has_nft_balancer_failed(dir: &Path, snapshot: &Snapshot) -> bool {
     if !lacks_nft_balancers(dir) {
         return false;

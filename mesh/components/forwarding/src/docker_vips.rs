@@ -1,6 +1,6 @@
 //! Docker's own virtual addresses. This part serves them for the node's containers if Docker has no balancer, or with
-//! `docker_vips = "always"` alongside it. There it uses only tasks that the balancer uses too, and renews a lease. A service with
-//! a list of callers is always served, and without a lease, because the balancer hides them.
+//! `docker_vips = "always"` alongside it. There it uses only tasks that the balancer uses too, and renews a lease. A
+//! service with a list of callers is always served, and without a lease, because the balancer hides them.
 
 mod backends;
 mod connected;

@@ -1,8 +1,9 @@
 //! Finds the tasks of this node that Docker is about to stop.
 //!
-//! Docker takes a task out of its balancer, and sends the stop signal two seconds later. Only the signal causes an event, and
-//! by then a server that exits immediately has cut its requests. So a thread polls the balancers. A manager's API shows the
-//! task's desired state, but has no event for it either, and a worker would depend on the manager's agent.
+//! Docker takes a task out of its balancer, and sends the stop signal two seconds later. Only the signal causes an
+//! event, and by then a server that exits immediately has cut its requests. So a thread polls the balancers. A
+//! manager's API shows the task's desired state, but has no event for it either, and a worker would depend on the
+//! manager's agent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

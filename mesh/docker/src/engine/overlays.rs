@@ -14,8 +14,8 @@ use super::{Client, EngineError};
 /// This node's part in an overlay network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OverlayUse {
-    /// The ids of the containers that are attached on this node. Docker's balancer counts as one. `None` if the engine does
-    /// not say.
+    /// The ids of the containers that are attached on this node. Docker's balancer counts as one. `None` if the engine
+    /// does not say.
     pub containers: Option<BTreeSet<String>>,
     /// False if the engine lists no other node on the network.
     pub has_peers: bool,

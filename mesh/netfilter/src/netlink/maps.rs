@@ -15,7 +15,8 @@ const ELEMENT_VALUE: [u16; 2] = [2, 1];
 /// The number of listings among which one has to be consistent.
 const ATTEMPTS: usize = 8;
 
-/// A socket in one network namespace, which it keeps alive. Drop it after an error, because it may have unread messages.
+/// A socket in one network namespace, which it keeps alive. Drop it after an error, because it may have unread
+/// messages.
 #[derive(Debug)]
 pub struct MapReader(Socket);
 

@@ -24,8 +24,8 @@ use crate::{
 use ipvs_weights::IpvsWeights;
 use nft_map::NftMap;
 
-/// The addresses to which a balancer sends new connections, for each of its services. It is empty if Docker has programmed
-/// nothing.
+/// The addresses to which a balancer sends new connections, for each of its services. It is empty if Docker has
+/// programmed nothing.
 pub type BalancerTable = Vec<BTreeSet<Ipv4Addr>>;
 
 /// The part of the kernel with which Docker balances the connections of a Swarm.
@@ -59,8 +59,8 @@ impl Balancer {
     }
 }
 
-/// Returns true if every balancer in a directory certainly lacks its nftables map. Docker creates one with a network's first
-/// task, and fails to if the node's `nft` is too old.
+/// Returns true if every balancer in a directory certainly lacks its nftables map. Docker creates one with a network's
+/// first task, and fails to if the node's `nft` is too old.
 pub fn lacks_nft_balancers(dir: &Path) -> bool {
     let lacks_map = |path: &Path| {
         let table = enter(path).and_then(|()| nft_map::read_table(&MapReader::open()?));
@@ -90,7 +90,8 @@ pub struct BalancerWatch {
 }
 
 impl BalancerWatch {
-    /// Returns those of some tasks that Docker has taken out of rotation. A task that was never in it is not among them.
+    /// Returns those of some tasks that Docker has taken out of rotation. A task that was never in it is not among
+    /// them.
     ///
     /// # Errors
     /// The namespace or its table cannot be read.

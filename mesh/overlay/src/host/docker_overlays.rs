@@ -57,7 +57,8 @@ impl OverlayLinks {
 }
 
 impl DockerLinks {
-    /// Reads the namespaces in a directory. Leaves out the networks that cannot be read, so compare the result with the API.
+    /// Reads the namespaces in a directory. Leaves out the networks that cannot be read, so compare the result with the
+    /// API.
     pub fn read(dir: &Path) -> Self {
         let read = |(id, mut netlink)| Some((id, OverlayLinks::read(&mut netlink).ok()?));
         Self(networks(dir).filter_map(read).collect())

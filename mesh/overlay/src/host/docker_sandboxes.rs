@@ -44,8 +44,8 @@ pub fn is_docker_balancer(netns: &Path) -> bool {
     name.is_some_and(|name| name.starts_with(BALANCER_PREFIX) || name == INGRESS_BALANCER)
 }
 
-/// Finds the containers on Docker's overlay networks. Returns their namespaces, each with its networks' ids. Docker before
-/// 29.10 reveals only the start of an id.
+/// Finds the containers on Docker's overlay networks. Returns their namespaces, each with its networks' ids. Docker
+/// before 29.10 reveals only the start of an id.
 ///
 /// Docker attaches a container before its first process starts, and reports it later.
 ///

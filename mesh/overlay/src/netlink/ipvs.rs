@@ -66,7 +66,8 @@ impl Ipvs {
     }
 }
 
-/// Returns the addresses to which IPVS sends new connections in the calling thread's namespace, for each of its services.
+/// Returns the addresses to which IPVS sends new connections in the calling thread's namespace, for each of its
+/// services.
 pub(crate) fn read_table() -> io::Result<Vec<BTreeSet<Ipv4Addr>>> {
     let ipvs = Ipvs::open()?;
     let active = |service: &IpvsService| {

@@ -204,7 +204,8 @@ pub(crate) fn unfit_nodes(snapshot: &Snapshot, is_complete: bool) -> Vec<String>
     lines
 }
 
-/// Names the nodes that would encrypt another port than Docker's. An agent of 0.8 assumes the default if it finds no link.
+/// Names the nodes that would encrypt another port than Docker's. An agent of 0.8 assumes the default if it finds no
+/// link.
 pub(crate) fn nodes_with_other_ports(snapshot: &Snapshot) -> Vec<String> {
     let nodes = snapshot.nodes.values().filter(|node| has_other_port(snapshot, node));
     nodes.map(|node| format!("node {}: {OTHER_PORT}; {UPGRADE}", node.name)).collect()

@@ -99,8 +99,9 @@ fn vips(
     (vips, is_incomplete)
 }
 
-/// Returns those tasks of a service to which Docker's balancer sends connections too. Returns none if it has one that no agent
-/// reports, unless it cannot take over (`is_needed`). IPVS knows a service only by a mark, so its tasks identify it.
+/// Returns those tasks of a service to which Docker's balancer sends connections too. Returns none if it has one that
+/// no agent reports, unless it cannot take over (`is_needed`). IPVS knows a service only by a mark, so its tasks
+/// identify it.
 fn confirmed<'a>(
     mut tasks: Vec<Backend<'a>>,
     table: &BalancerTable,
