@@ -16,7 +16,7 @@ use portolan_testbed::{Node, Protocol, wait_until};
 
 use crate::{Cluster, PATIENCE, rows};
 
-pub use balancer::try_balancer;
+pub use balancer::{balancer_address, try_balancer};
 
 /// The wait for an answer. A client that gets none counts as shut out.
 const TIMEOUT: Duration = Duration::from_millis(700);
@@ -29,7 +29,7 @@ const PLAIN: u16 = 8083;
 /// A port of the node, with an IP version and a protocol.
 type Cell = (SocketAddr, Protocol);
 
-/// Creates the services, and tries every restriction on them.
+/// Creates the services, tries every restriction on them, and stops the first node's agent.
 pub fn try_all(cluster: &mut Cluster) -> Result<()> {
     let create = "service create -d --constraint node.hostname==n1";
     let host = "published=80,target=80,mode=host";
@@ -51,7 +51,8 @@ pub fn try_all(cluster: &mut Cluster) -> Result<()> {
     control(cluster, &stranger)?;
     ban(cluster, &friend, &stranger).context("ban")?;
     limit(cluster, &stranger).context("limit")?;
-    client_address(cluster, &friend).context("client_address")
+    client_address(cluster, &friend).context("client_address")?;
+    proxy_protocol(cluster, &friend).context("client_address with proxy_protocol")
 }
 
 fn allow_list(cluster: &mut Cluster, friend: &Node, stranger: &Node) -> Result<()> {
@@ -115,6 +116,22 @@ fn client_address(cluster: &mut Cluster, client: &Node) -> Result<()> {
     }
     holds_during_restart(cluster, client, |seen| seen.is_none_or(|seen| seen == own))?;
     wait_for(cluster, client, is_right)
+}
+
+/// The PROXY protocol passes a client's address on, but only the relay sends it.
+fn proxy_protocol(cluster: &mut Cluster, client: &Node) -> Result<()> {
+    cluster.docker(0, "service update -d --label-add portolan.proxy_protocol=v1 ingress")?;
+    let node = cluster.node(0);
+    let to = node.at_v6(INGRESS);
+    // The test's server takes the header for the request line, and answers all the same.
+    wait_until(PATIENCE, "the relay serves IPv6 clients", || ask(client, (to, Protocol::Tcp)))?;
+
+    let cells = [node.at(INGRESS), to].map(|to| (to, Protocol::Tcp));
+    cluster.stop_agent(0, PATIENCE)?;
+    for (cell, seen) in try_cells(client, &cells)? {
+        ensure!(seen.is_none(), "{cell:?} without an agent: the task sees {seen:?}");
+    }
+    Ok(())
 }
 
 /// Gives the services a label, and replaces the container outside the Swarm by one with that label.

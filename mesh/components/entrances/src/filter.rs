@@ -51,6 +51,8 @@ enum Action {
     CloseBalancer,
     /// Keep all clients from the listeners on the node.
     CloseListener(Closure),
+    /// The same for `docker-proxy` alone. The relay's sockets for a Swarm's ports are transparent, and stay open.
+    CloseProxy(Closure),
     /// Keep all clients from Swarm's mesh.
     CloseMesh(Closure),
 }
@@ -84,13 +86,14 @@ impl Rules {
     pub(crate) fn new(all: &[Entrance], planes: &PlanesStatus, resolver: Option<Ipv4Addr>) -> Self {
         let mut rules = Self { resolver, ..Self::default() };
         // The ports that the fast path carries, or will carry once it is loaded.
-        let fast = all.iter().filter(|it| it.carrier == Carrier::FastPath);
-        let fast: BTreeSet<_> = fast.map(|it| (Destination::of(it), it.port)).collect();
+        let fast = ports_of(all, Carrier::FastPath);
+        let mesh = ports_of(all, Carrier::SwarmMesh);
         for entrance in all.iter().filter(|it| it.role != Role::Failed) {
             let destination = Destination::of(entrance);
             let is_fast = fast.contains(&(destination, entrance.port))
                 || entrance.is_frontend && planes.fast.loading;
-            for action in actions(entrance, if is_fast { Closure::Wait } else { Closure::Refuse }) {
+            let closure = if is_fast { Closure::Wait } else { Closure::Refuse };
+            for action in actions(entrance, closure, mesh.contains(&(destination, entrance.port))) {
                 rules.groups.entry((action, destination)).or_default().insert(entrance.port);
             }
             if entrance.is_frontend && entrance.carrier == Carrier::SwarmMesh {
@@ -128,6 +131,9 @@ impl Rules {
                     writeln!(forward, "oifname docker_gwbridge {ports} {closure}")
                 }),
                 Action::CloseListener(closure) => writeln!(input, "{at} {closure}"),
+                Action::CloseProxy(closure) => {
+                    writeln!(input, "{at} socket transparent 0 {closure}")
+                }
             };
         }
         for ((protocol, port), clients) in &self.closed {
@@ -193,8 +199,14 @@ impl Rules {
     }
 }
 
+fn ports_of(all: &[Entrance], carrier: Carrier) -> BTreeSet<(Destination, u16)> {
+    let carried = all.iter().filter(|entrance| entrance.carrier == carrier);
+    carried.map(|entrance| (Destination::of(entrance), entrance.port)).collect()
+}
+
 /// Returns the actions by which the restrictions of an entrance hold. [`crate::verdict::judge`] relies on them.
-fn actions(entrance: &Entrance, closure: Closure) -> Vec<Action> {
+/// `is_in_mesh` is true if Swarm's mesh may serve the same port.
+fn actions(entrance: &Entrance, closure: Closure, is_in_mesh: bool) -> Vec<Action> {
     let asked = &entrance.owner.restrictions;
     if entrance.carrier == Carrier::SwarmBalancer {
         return balancer_action(asked).into_iter().collect();
@@ -215,6 +227,13 @@ fn actions(entrance: &Entrance, closure: Closure) -> Vec<Action> {
         all.extend(is_mesh.then_some(Action::CloseMesh(closure)));
         all.extend((!is_mesh || !entrance.is_frontend).then_some(Action::CloseListener(closure)));
     }
+    // Without an agent, Docker 29.8 and later take the relay's IPv6 clients to the mesh, which sends no PROXY header.
+    if asked.requires_client_address
+        && entrance.carrier == (Carrier::Relay { has_proxy_protocol: true })
+        && is_in_mesh
+    {
+        all.push(Action::CloseProxy(closure));
+    }
     all
 }
 
@@ -232,6 +251,7 @@ impl Action {
             self,
             Self::CloseBalancer
                 | Self::CloseListener(Closure::Refuse)
+                | Self::CloseProxy(Closure::Refuse)
                 | Self::CloseMesh(Closure::Refuse)
         )
     }

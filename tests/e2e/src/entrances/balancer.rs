@@ -6,10 +6,18 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_testbed::{Node, Protocol, wait_until};
+use portolan_testbed::{Engine, Node, Protocol, wait_until};
 
 use super::{INGRESS, try_cells};
 use crate::{Cluster, PATIENCE, links};
+
+/// Returns the address of the first node's balancer on `docker_gwbridge`.
+pub fn balancer_address(cluster: &Cluster) -> Result<Ipv4Addr> {
+    let format = r#"{{(index .Containers "ingress-sbox").IPv4Address}}"#;
+    let subnet = cluster.docker(0, &format!("network inspect -f '{format}' docker_gwbridge"))?;
+    let (address, _) = subnet.split_once('/').context("the balancer has no address")?;
+    Ok(address.parse()?)
+}
 
 /// Tries every restriction with clients that have a route to the balancer of the first node, and stops that node's agent.
 /// The service `web` has to publish the port 8080 for TCP and UDP.
@@ -21,7 +29,12 @@ pub fn try_balancer(cluster: &mut Cluster, address: Ipv4Addr) -> Result<()> {
         links::run(client, &[&format!("ip route add {address} via {}", node.ipv4())])?;
     }
     // Docker 28 and later drop these packets, unless the daemon has `allow-direct-routing`.
-    links::run(node, &[&format!("iptables -t raw -I PREROUTING -d {address} -j ACCEPT")])?;
+    let exception = if Engine::uses_nftables() {
+        format!("nft insert rule ip docker-bridges raw-PREROUTING ip daddr {address} accept")
+    } else {
+        format!("iptables -t raw -I PREROUTING -d {address} -j ACCEPT")
+    };
+    links::run(node, &[&exception])?;
 
     let balancer = SocketAddr::from((address, INGRESS));
     let published = node.at(INGRESS);

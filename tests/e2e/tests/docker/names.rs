@@ -1,4 +1,4 @@
-//! Containers that find services by name on Docker's own overlay networks. The kernel has no IPVS, so Docker's virtual
+//! Containers that find services by name on Docker's own overlay networks. If Docker has no balancer, its virtual
 //! addresses lead nowhere without Portolan.
 
 use std::{
@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use portolan_e2e::Cluster;
-use portolan_testbed::{http_get, wait_until};
+use portolan_testbed::{Engine, http_get, wait_until};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::answered::{DOCKER, scale};
@@ -119,6 +119,9 @@ pub(crate) fn a_name_follows_its_tasks(cluster: &mut Cluster) -> Result<()> {
         Ok(())
     })?;
 
+    if Engine::has_balancer() {
+        take_udp_from_docker(cluster, &client, to)?;
+    }
     let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.set_read_timeout(Some(Duration::from_millis(200)))?;
     moves_on(cluster, || ask(&socket, to)).context("datagrams to the VIP")?;
@@ -132,6 +135,18 @@ pub(crate) fn a_name_follows_its_tasks(cluster: &mut Cluster) -> Result<()> {
     })?;
     cluster.docker(0, "rm -f client")?;
     end_shop(cluster, &["mall"])
+}
+
+/// Gives the service a list of callers, without which Docker's balancer serves its datagrams.
+fn take_udp_from_docker(cluster: &Cluster, client: &Container, to: SocketAddr) -> Result<()> {
+    cluster.docker(0, "service update -d --label-add portolan.from=client shop")?;
+    let own =
+        cluster.docker(0, "inspect -f {{.NetworkSettings.Networks.mall.IPAddress}} client")?;
+    wait_until(DOCKER, "a task sees the address of a UDP client", || {
+        let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        socket.set_read_timeout(Some(ANSWER))?;
+        Ok(exchange(&socket, to)?.contains(&format!("client: {own}:")).then_some(()))
+    })
 }
 
 /// Checks that the same task answers a socket until its container is removed, and that another task answers then.
@@ -235,9 +250,13 @@ fn named(answer: &str) -> Result<String> {
 
 /// Sends a datagram, and returns the host name of the task that answers.
 fn ask(socket: &UdpSocket, to: SocketAddr) -> Result<String> {
+    named(&exchange(socket, to)?)
+}
+
+fn exchange(socket: &UdpSocket, to: SocketAddr) -> Result<String> {
     socket.send_to(b"who?", to)?;
     let mut answer = [0; 1024];
     let (length, from) = socket.recv_from(&mut answer)?;
     ensure!(from == to, "{to} was asked, and {from} answers");
-    named(&String::from_utf8_lossy(&answer[..length]))
+    Ok(String::from_utf8_lossy(&answer[..length]).into_owned())
 }

@@ -9,10 +9,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
-    Cluster, Machines, PATIENCE, Plane, answers::whoami_server, entrances::try_balancer, links,
-    on_both_planes, stream::connect,
+    Cluster, Machines, PATIENCE, Plane,
+    answers::whoami_server,
+    entrances::{balancer_address, try_balancer},
+    links, on_both_planes,
+    stream::connect,
 };
-use portolan_testbed::{Protocol, Signal, binary, http_get, wait_until};
+use portolan_testbed::{Engine, Protocol, Signal, binary, http_get, wait_until};
 use serde_json::Value;
 
 use crate::{answered, start};
@@ -78,6 +81,11 @@ fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
     cluster.docker(0, "service create -d --name web -p 8080:80 -p 8080:80/udp web:blue")?;
     cluster.wait_served("web", 1)?;
 
+    if Engine::has_balancer() {
+        let address = balancer_address(&cluster)?;
+        return try_balancer(&mut cluster, address);
+    }
+
     // A namespace on Docker's bridge stands in for the balancer, with the rules that Docker has for one.
     let gateway = "network inspect -f '{{(index .IPAM.Config 0).Gateway}}' docker_gwbridge";
     let gateway: Ipv4Addr = cluster.docker(0, gateway)?.trim().parse()?;
@@ -127,8 +135,8 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
     let from_container = format!("run --rm web:green wget -qO- http://{v4}/page");
     ensure!(cluster.docker(0, &from_container)?.contains("blue"));
 
-    // Without IPVS, that mesh is a dead end, which has to get no client while an agent runs.
-    let has_ipvs = std::fs::exists("/proc/net/ip_vs")?;
+    // Without a balancer, that mesh is a dead end, which has to get no client while an agent runs.
+    let has_balancer = Engine::has_balancer();
     let is_open =
         cluster.node(0).run("ss -Hltnp sport 80".split(' '))?.stdout.contains("docker-proxy");
     if !is_open {
@@ -144,11 +152,12 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
             let names_mesh = row["plane_reason"].to_string().contains("Swarm's own mesh");
             let rules = cluster.node(0).run(["nft", "list", "ruleset", "ip"])?.stdout;
             let is_bypassed = rules.contains("chain untranslated_prerouting");
-            Ok((names_mesh == has_ipvs && is_bypassed != has_ipvs).then_some(()))
+            Ok((names_mesh == has_balancer && is_bypassed != has_balancer).then_some(()))
         })?;
-        let colour = if plane == Plane::Relay && has_ipvs && !is_open { "green" } else { "blue" };
+        let colour =
+            if plane == Plane::Relay && has_balancer && !is_open { "green" } else { "blue" };
         shows(cluster, v4, colour)?;
-        for own in [v4, ([127, 0, 0, 1], 80).into()].into_iter().filter(|_| !has_ipvs) {
+        for own in [v4, ([127, 0, 0, 1], 80).into()].into_iter().filter(|_| !has_balancer) {
             ensure!(
                 http_get(cluster.node(0), &format!("{own}/page"))?.body.contains("blue"),
                 "{own}"

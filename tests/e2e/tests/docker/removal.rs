@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use portolan_e2e::{
     Bpf, Cluster, Machines, Options, Plane, answers::refused, kernel, on_both_planes,
 };
-use portolan_testbed::{output_within, wait_until};
+use portolan_testbed::{Engine, http_get, output_within, wait_until};
 
 use crate::answered::{DOCKER, by_all_nodes};
 
@@ -67,7 +67,12 @@ fn nothing_is_left_on_nodes_and_in_containers(plane: Plane) -> Result<()> {
         }
     }
     for node in 0..2 {
-        refused(&cluster.client, cluster.node(node).at(8080))?;
+        let port = cluster.node(node).at(8080);
+        if Engine::has_balancer() {
+            http_get(&cluster.client, &port.to_string())?;
+        } else {
+            refused(&cluster.client, port)?;
+        }
         for file in ["state", "agent.sock", "bpf"] {
             let file = cluster.file(node, file);
             // Use the engine's mounts, because the agent runs with them.

@@ -82,10 +82,8 @@ fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
     cluster.docker(0, "service create -d --name web -p 8080:80 -p 8080:80/udp web:blue")?;
     cluster.wait_served("web", 1)?;
 
-    let format = r#"{{(index .Containers "ingress-sbox").IPv4Address}}"#;
-    let subnet = cluster.docker(0, &format!("network inspect -f '{format}' docker_gwbridge"))?;
-    let (address, _) = subnet.split_once('/').context("the balancer has no address")?;
-    portolan_e2e::entrances::try_balancer(&mut cluster, address.parse()?)
+    let address = portolan_e2e::entrances::balancer_address(&cluster)?;
+    portolan_e2e::entrances::try_balancer(&mut cluster, address)
 }
 
 #[test]
