@@ -25,6 +25,8 @@ const INGRESS: u16 = 8080;
 const RELAYED: u16 = 8081;
 const HOST_MODE: u16 = 80;
 const PLAIN: u16 = 8083;
+/// The port of the service that gets the PROXY protocol.
+const PROXIED: u16 = 8084;
 
 /// A port of the node, with an IP version and a protocol.
 type Cell = (SocketAddr, Protocol);
@@ -120,13 +122,17 @@ fn client_address(cluster: &mut Cluster, client: &Node) -> Result<()> {
 
 /// The PROXY protocol passes a client's address on, but only the relay sends it.
 fn proxy_protocol(cluster: &mut Cluster, client: &Node) -> Result<()> {
-    cluster.docker(0, "service update -d --label-add portolan.proxy_protocol=v1 ingress")?;
+    let labels = "-l portolan.proxy_protocol=v1 -l portolan.client_address=required";
+    cluster.docker(
+        0,
+        &format!("service create -d --name proxied -p {PROXIED}:80 {labels} web:blue"),
+    )?;
     let node = cluster.node(0);
-    let to = node.at_v6(INGRESS);
+    let to = node.at_v6(PROXIED);
     // The test's server takes the header for the request line, and answers all the same.
     wait_until(PATIENCE, "the relay serves IPv6 clients", || ask(client, (to, Protocol::Tcp)))?;
 
-    let cells = [node.at(INGRESS), to].map(|to| (to, Protocol::Tcp));
+    let cells = [node.at(PROXIED), to].map(|to| (to, Protocol::Tcp));
     cluster.stop_agent(0, PATIENCE)?;
     for (cell, seen) in try_cells(client, &cells)? {
         ensure!(seen.is_none(), "{cell:?} without an agent: the task sees {seen:?}");

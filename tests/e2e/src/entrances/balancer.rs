@@ -28,13 +28,7 @@ pub fn try_balancer(cluster: &mut Cluster, address: Ipv4Addr) -> Result<()> {
     for client in [&friend, &stranger] {
         links::run(client, &[&format!("ip route add {address} via {}", node.ipv4())])?;
     }
-    // Docker 28 and later drop these packets, unless the daemon has `allow-direct-routing`.
-    let exception = if Engine::uses_nftables() {
-        format!("nft insert rule ip docker-bridges raw-PREROUTING ip daddr {address} accept")
-    } else {
-        format!("iptables -t raw -I PREROUTING -d {address} -j ACCEPT")
-    };
-    links::run(node, &[&exception])?;
+    open_route(node, address)?;
 
     let balancer = SocketAddr::from((address, INGRESS));
     let published = node.at(INGRESS);
@@ -47,6 +41,7 @@ pub fn try_balancer(cluster: &mut Cluster, address: Ipv4Addr) -> Result<()> {
         format!("run --rm --network docker_gwbridge web:green nc -w 3 {address} {INGRESS} -e true");
     serves(true, true).context("without restrictions")?;
     cluster.docker(0, &call_from_container)?;
+    open_route(node, address)?;
 
     let banned = stranger.ipv4().to_string();
     cluster.cli(0, &["ban", &banned])?;
@@ -73,12 +68,30 @@ pub fn try_balancer(cluster: &mut Cluster, address: Ipv4Addr) -> Result<()> {
     serves(true, false).context("allow list")?;
     let call = cluster.try_docker(0, &call_from_container)?;
     ensure!(call.status.code() == Some(1), "a container that is not on the list: {call:?}");
+    open_route(node, address)?;
 
     // Without the fast path, Docker forwards the clients of the node's address to the balancer.
     cluster.stop_agent(0, PATIENCE)?;
     serves(true, false).context("without an agent")?;
     wait_served(&friend, published, true)?;
     wait_served(&stranger, published, false)
+}
+
+/// Lets packets reach the balancer. Docker 28 and later drop them, unless the daemon has `allow-direct-routing`.
+///
+/// The nftables back end also drops those of containers, and rewrites its first chain for each new container.
+fn open_route(node: &Node, address: Ipv4Addr) -> Result<()> {
+    if !Engine::uses_nftables() {
+        return links::run(
+            node,
+            &[&format!("iptables -t raw -I PREROUTING -d {address} -j ACCEPT")],
+        );
+    }
+    for chain in ["raw-PREROUTING", "filter-forward-in__docker_gwbridge"] {
+        let rule = format!("ip docker-bridges {chain} ip daddr {address} accept");
+        links::run(node, &[&format!("nft insert rule {rule}")])?;
+    }
+    Ok(())
 }
 
 fn wait_served(client: &Node, at: SocketAddr, is_served: bool) -> Result<()> {

@@ -41,6 +41,7 @@ mod web;
 
 use anyhow::Result;
 use portolan_e2e::{Cluster, Machines, Options, Plane, Shared};
+use portolan_testbed::Engine;
 
 #[test]
 fn a_swarm_is_followed() -> Result<()> {
@@ -75,7 +76,10 @@ fn a_swarm_changes_under_load() -> Result<()> {
 /// Runs the checks of DNS names on Docker's own overlay networks.
 #[test]
 fn names_lead_to_services() -> Result<()> {
-    Shared::new(|| start("names", 3, Machines::Swarm, Plane::Ebpf))
+    // Docker's balancer gives a canary no share.
+    let args: &[&str] = if Engine::has_balancer() { &["--docker-vips", "always"] } else { &[] };
+    let options = || Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf).args(args);
+    Shared::new(|| start_with("names", options()))
         .check(names::the_hit_counter_counts)
         .check(names::a_new_container_reaches_services)
         .check(names::a_name_follows_its_tasks)
@@ -112,7 +116,10 @@ fn each_restriction_holds_at_each_entrance_or_is_reported() -> Result<()> {
 
 /// Starts nodes with a Docker engine, the images of the tests, and an agent.
 fn start(prefix: &str, nodes: usize, machines: Machines, plane: Plane) -> Result<Cluster> {
-    let options = Options::nodes(nodes).on(machines).plane(plane);
+    start_with(prefix, Options::nodes(nodes).on(machines).plane(plane))
+}
+
+fn start_with(prefix: &str, options: Options) -> Result<Cluster> {
     let cluster = Cluster::start(&format!("dt-{prefix}"), options)?;
     cluster.load_images()?;
     Ok(cluster)

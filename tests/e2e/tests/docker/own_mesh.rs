@@ -121,7 +121,8 @@ fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
 
 /// Docker 29.8 opens a port of its mesh as it does for a container on the gateway's bridge. So a green one stands for the mesh.
 fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) -> Result<()> {
-    cluster.docker(0, "service create -d --name late -p 80:80 -p 80:80/udp web:blue")?;
+    // With the nftables back end, the mesh of Docker 29.10 refuses a port that equals its target.
+    cluster.docker(0, "service create -d --name late -e PORT=81 -p 80:81 -p 80:81/udp web:blue")?;
     cluster.wait_served("late", 1)?;
     let (v4, v6) = (cluster.node(0).at(80), cluster.node(0).at_v6(80));
     let shows = |cluster: &Cluster, at: SocketAddr, colour: &str| {

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use portolan_e2e::Cluster;
-use portolan_testbed::wait_until;
+use portolan_testbed::{Engine, wait_until};
 
 use crate::answered::{DOCKER, LOST_TWICE, Loads, page};
 
@@ -15,6 +15,12 @@ pub(crate) fn an_update_and_its_rollback_lose_no_request(cluster: &mut Cluster) 
     )?;
     cluster.wait_served("web", 2)?;
 
+    // Docker's balancer announces a stop 2 s ahead, and Docker then sends its own clients only to the new tasks.
+    let start_ms = if Engine::has_balancer() { 1000 } else { 3000 };
+    let to_another_port = format!(
+        "service update -d --image web:blue --env-add PORT=81 --env-add START_AFTER_MS={start_ms} \
+         --publish-rm 80 --publish-add 8080:81 web"
+    );
     let updates = [
         ("service update -d --image web:green --update-order stop-first web", "green"),
         ("service rollback -d web", "blue"),
@@ -22,10 +28,7 @@ pub(crate) fn an_update_and_its_rollback_lose_no_request(cluster: &mut Cluster) 
             "service update -d --image web:green --update-order start-first --update-parallelism 2 web",
             "green",
         ),
-        (
-            "service update -d --image web:blue --env-add PORT=81 --env-add START_AFTER_MS=3000 --publish-rm 80 --publish-add 8080:81 web",
-            "blue",
-        ),
+        (&to_another_port, "blue"),
     ];
     for (update, becomes) in updates {
         let loads = Loads::start(cluster, &[0, 1, 2], 8080, 20)?;

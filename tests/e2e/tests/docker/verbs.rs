@@ -1,8 +1,10 @@
 //! Other Docker commands for services and nodes of a Swarm: ports, modes, labels.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use portolan_e2e::{Cluster, answers::refused, manual::example};
-use portolan_testbed::{Protocol, wait_until};
+use portolan_testbed::{Engine, Protocol, wait_until};
 
 use crate::answered::{self, by_all_nodes, by_node};
 
@@ -20,7 +22,11 @@ pub(crate) fn ports_are_added_and_removed(cluster: &mut Cluster) -> Result<()> {
     }
     cluster.docker(0, "service update -d --publish-rm 80/tcp web")?;
     for node in 0..3 {
-        refused(&cluster.client, cluster.node(node).at(8080))?;
+        // Docker's own mesh keeps the port until it has replaced the tasks.
+        let patience = if Engine::has_balancer() { answered::DOCKER } else { Duration::ZERO };
+        wait_until(patience, "the port is closed", || {
+            refused(&cluster.client, cluster.node(node).at(8080)).map(Some)
+        })?;
         by_node(cluster, node, 8081, Protocol::Udp, 2)?;
     }
     // A removed port can be published again.
@@ -29,7 +35,7 @@ pub(crate) fn ports_are_added_and_removed(cluster: &mut Cluster) -> Result<()> {
     by_all_nodes(cluster, 8080, 2)
 }
 
-/// Docker announces a task's stop only in IPVS, and balances only services with a virtual address.
+/// Docker announces a task's stop only in its balancer, and balances only services with a virtual address.
 pub(crate) fn a_port_moves_to_the_label_and_keeps_its_virtual_address(
     cluster: &mut Cluster,
 ) -> Result<()> {
