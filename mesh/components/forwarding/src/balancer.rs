@@ -18,12 +18,12 @@ pub fn engine_balancer(firewall: &FirewallBackend) -> Option<Balancer> {
 }
 
 /// Returns true if Docker's nftables balancer did not load, although a network of this node has a task for it. `dir`
-/// has Docker's namespaces. Blocks.
-pub(crate) fn has_nft_balancer_failed(dir: &Path, snapshot: &Snapshot) -> bool {
-    if !lacks_nft_balancers(dir) {
-        return false;
-    }
+/// has Docker's namespaces. A balancer that `had_failed` counts as failed until it loads, even without a task. Blocks.
+pub(crate) fn has_nft_balancer_failed(dir: &Path, snapshot: &Snapshot, had_failed: bool) -> bool {
+    lacks_nft_balancers(dir) && (had_failed || has_balanced_task(dir, snapshot))
+}
 
+fn has_balanced_task(dir: &Path, snapshot: &Snapshot) -> bool {
     let networks = docker_peers(dir);
     snapshot.services.values().any(|view| {
         let mut vips = view.service.docker_vips.iter();
@@ -36,4 +36,18 @@ pub(crate) fn has_nft_balancer_failed(dir: &Path, snapshot: &Snapshot) -> bool {
 /// but nobody there can add services.
 pub fn has_ipvs() -> bool {
     Path::new("/proc/thread-self/net/ip_vs").exists() && !portolan_overlay::in_user_namespace()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_balancer_stays_failed_between_two_tasks() {
+        let dir = tempfile::tempdir().unwrap();
+        for had_failed in [false, true] {
+            let snapshot = portolan_fixtures::context().snapshot;
+            assert_eq!(has_nft_balancer_failed(dir.path(), &snapshot, had_failed), had_failed);
+        }
+    }
 }

@@ -196,6 +196,8 @@ struct Server {
     firewall: FirewallBackend,
     /// Docker's balancer, or `None` if it has none that works.
     balancer: Option<Balancer>,
+    /// True if Docker's nftables balancer did not load.
+    has_balancer_failed: bool,
     tables: Balancers,
     table_reader: TimedReader<Vec<(BalancerNetns, io::Result<BalancerTable>)>>,
     /// The reason why one of the tables could not be read.
@@ -240,6 +242,7 @@ impl Server {
             unleased: Vips::new(),
             firewall: FirewallBackend::default(),
             balancer: None,
+            has_balancer_failed: false,
             tables: Balancers::new(),
             table_reader: TimedReader::new(),
             table_failure: None,
@@ -254,8 +257,10 @@ impl Server {
         self.attached = false;
         self.peers = Peers::below(dir);
         self.tables.clear();
-        self.balancer = engine_balancer(&self.firewall)
-            .filter(|kind| *kind == Balancer::Ipvs || !has_nft_balancer_failed(dir, snapshot));
+        let balancer = engine_balancer(&self.firewall);
+        self.has_balancer_failed = balancer == Some(Balancer::Nftables)
+            && has_nft_balancer_failed(dir, snapshot, self.has_balancer_failed);
+        self.balancer = balancer.filter(|_| !self.has_balancer_failed);
         self.seen = Some(
             if self.balancer.is_some() && self.choice == VipChoice::Auto && self.unleased.is_empty()
             {
