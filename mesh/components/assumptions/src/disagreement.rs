@@ -116,8 +116,7 @@ impl Disagreement {
     fn evidence(&self) -> String {
         match self {
             Self::Hidden => {
-                "uses overlay networks here, but Portolan cannot enter any of its namespaces"
-                    .to_owned()
+                "uses overlay networks here, but Portolan cannot read its namespaces".to_owned()
             }
             Self::NoNamespace { network } => {
                 format!(

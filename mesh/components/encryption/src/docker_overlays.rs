@@ -11,7 +11,8 @@ use base::{LinkChanges, publish};
 use forwarding::overlay::OverlayStatus;
 use portolan_docker::{EngineLink, EngineView, Observed, observed::ContainerState};
 use portolan_model::{
-    Capability, DockerGoal, DockerPhase, DockerSetting, DockerUnfit, Node, Snapshot, Vtep,
+    Capability, DockerGoal, DockerPart, DockerPhase, DockerSetting, DockerUnfit, Node, Snapshot,
+    Vtep,
 };
 use portolan_overlay::DockerLinks;
 use sandboxes::{DockerNamespaces, Sandboxes};
@@ -38,6 +39,8 @@ pub struct DockerOverlays {
     pub remotes: BTreeSet<IpAddr>,
     /// The reason why a container's packets may be too large for the tunnel.
     pub no_mtu: Option<String>,
+    /// The node whose older agent keeps this one from announcing its end.
+    pub held_by: Option<String>,
 }
 
 impl DockerOverlays {
@@ -95,15 +98,24 @@ pub(crate) async fn follow(
 struct Scanner {
     scan_at: Instant,
     interval: Duration,
-    /// The setting, this node's phase, the numbers of all nodes and of those that may guess, and the managers' ports at
-    /// the last scan.
-    seen: Option<(DockerSetting, DockerPhase, usize, usize, BTreeSet<u16>)>,
+    seen: Option<Seen>,
     /// True while scans have to be repeated.
     is_active: bool,
     /// See [`Findings::permit_encryption`].
     is_engine_understood: bool,
     /// See [`Findings::has_peers`].
     has_peers: bool,
+}
+
+/// What the cluster said at the last scan.
+#[derive(Clone, PartialEq, Eq)]
+struct Seen {
+    setting: DockerSetting,
+    phase: DockerPhase,
+    nodes: usize,
+    /// The parts of the nodes that may guess.
+    guesses: Vec<Option<DockerPart>>,
+    swarm_ports: BTreeSet<u16>,
 }
 
 impl Scanner {
@@ -128,9 +140,13 @@ impl Scanner {
         if part.setting.number == 0 {
             return false;
         }
-        let guessing = guessing_nodes(snapshot).count();
-        let state =
-            (part.setting, part.phase, snapshot.nodes.len(), guessing, snapshot.swarm_ports());
+        let state = Seen {
+            setting: part.setting,
+            phase: part.phase,
+            nodes: snapshot.nodes.len(),
+            guesses: guessing_nodes(snapshot).map(Node::docker_part).collect(),
+            swarm_ports: snapshot.swarm_ports(),
+        };
         if self.seen.replace(state.clone()) != Some(state) {
             (self.scan_at, self.interval) = (now, RESCAN_DELAY);
         }
@@ -163,12 +179,13 @@ impl Scanner {
 
         // The own address follows from the remotes, which Docker's gossip may not have brought yet.
         let remotes = links.remotes();
+        let held_by = doubtful_peer(snapshot, &remotes).map(|node| node.name.clone());
         let is_sure = self.is_engine_understood
             && !(self.has_peers && remotes.is_empty())
-            && !has_wrong_peer(snapshot, &remotes);
+            && held_by.is_none();
         let end = own_end(kernel, snapshot, engine, &links);
         let end = end.filter(|end| is_sure || *end == Err(DockerUnfit::NoSwarm));
-        DockerOverlays { end, remotes, no_mtu }
+        DockerOverlays { end, remotes, no_mtu, held_by }
     }
 }
 
@@ -222,19 +239,28 @@ fn own_end(
     })
 }
 
-/// Returns true if another node seems to have guessed its address: Docker sends nothing there, but sends to an address
+/// Returns another node that seems to have guessed its address: Docker sends nothing there, but sends to an address
 /// that no node has announced. If this node announced its true address, the two would drop each other's packets.
-fn has_wrong_peer(snapshot: &Snapshot, remotes: &BTreeSet<IpAddr>) -> bool {
+///
+/// During a survey, it also returns a node that may yet guess.
+fn doubtful_peer<'a>(snapshot: &'a Snapshot, remotes: &BTreeSet<IpAddr>) -> Option<&'a Node> {
     let address = |node: &Node| Some(IpAddr::from(node.docker_part()?.end?.address));
     let announced: BTreeSet<IpAddr> =
         snapshot.all_nodes().filter_map(|(_, node)| address(node)).collect();
-    let mut guessed = guessing_nodes(snapshot).filter_map(address);
-    !remotes.is_subset(&announced) && guessed.any(|address| !remotes.contains(&address))
+    let is_survey = snapshot.own_docker_part().setting.goal == DockerGoal::Survey;
+    guessing_nodes(snapshot).find(|node| match address(node) {
+        Some(address) => !remotes.is_subset(&announced) && !remotes.contains(&address),
+        None => is_survey && node.docker_part().is_none_or(|part| part.unfit.is_none()),
+    })
 }
 
 /// Returns the other nodes whose agents guess their end if they cannot read Docker's links.
+///
+/// A node that is away returns with its guess, so it counts while this node has an end to keep.
 pub(crate) fn guessing_nodes(snapshot: &Snapshot) -> impl Iterator<Item = &Node> {
-    let others = snapshot.nodes.iter().filter(|(id, _)| **id != snapshot.me);
+    let has_end = snapshot.own_docker_part().end.is_some();
+    let away = snapshot.away.iter().filter(move |_| has_end);
+    let others = snapshot.nodes.iter().chain(away).filter(|(id, _)| **id != snapshot.me);
     others.map(|(_, node)| &**node).filter(|node| !node.has(Capability::CheckedVtep))
 }
 

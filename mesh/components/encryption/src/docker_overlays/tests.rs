@@ -105,28 +105,70 @@ fn the_port_is_never_a_guess() {
     }
 }
 
+const REAL: [u8; 4] = [10, 78, 0, 2];
+const GUESSED: [u8; 4] = [10, 77, 0, 2];
+
+/// Returns the snapshot of an encrypting node, whose peer `n2` has announced an address.
+fn with_peer(announced: Option<[u8; 4]>, capabilities: Vec<u32>) -> Snapshot {
+    let mut snapshot = sealed();
+    let peer = Arc::make_mut(snapshot.nodes.get_mut(&NodeId::of_name("n2")).unwrap());
+    let end = announced.map(|address| Vtep { address: address.into(), ..END });
+    let docker = Some(DockerPart { end, ..DockerPart::default() });
+    peer.encryption = Some(Encryption { docker, ..Encryption::default() });
+    peer.capabilities = Some(capabilities);
+    snapshot
+}
+
+fn set_own_part(snapshot: &mut Snapshot, goal: DockerGoal) {
+    let setting = DockerSetting::default().next(goal);
+    let docker = Some(DockerPart { setting, ..DockerPart::default() });
+    Arc::make_mut(snapshot.nodes.get_mut(&snapshot.me).unwrap()).encryption =
+        Some(Encryption { docker, ..Encryption::default() });
+}
+
+fn scan_with(snapshot: &Snapshot, remotes: &[[u8; 4]]) -> DockerOverlays {
+    let remotes = remotes.iter().copied().map(IpAddr::from).collect();
+    let links = OverlayLinks { ports: [END.port].into(), remotes, subnets: Vec::new() };
+    let links = DockerLinks([("n0".to_owned(), links)].into());
+    let kernel = FakeKernel { links, ..FakeKernel::default() };
+    let mut scanner = Scanner { has_peers: true, ..scanner() };
+    scanner.scan(&kernel, snapshot, &engine_at("10.77.0.1"), 1390)
+}
+
 #[test]
 fn a_node_keeps_its_end_until_its_peers_know_theirs() {
-    let (real, guessed) = ([10, 78, 0, 2], [10, 77, 0, 2]);
-    let has_end = |announced: [u8; 4], capabilities: Vec<u32>, remotes: &[[u8; 4]]| {
-        let mut snapshot = sealed();
-        let peer = Arc::make_mut(snapshot.nodes.get_mut(&NodeId::of_name("n2")).unwrap());
-        let end = Some(Vtep { address: announced.into(), ..END });
-        let docker = Some(DockerPart { end, ..DockerPart::default() });
-        peer.encryption = Some(Encryption { docker, ..Encryption::default() });
-        peer.capabilities = Some(capabilities);
-
-        let remotes = remotes.iter().copied().map(IpAddr::from).collect();
-        let links = OverlayLinks { ports: [END.port].into(), remotes, subnets: Vec::new() };
-        let links = DockerLinks([("n0".to_owned(), links)].into());
-        let kernel = FakeKernel { links, ..FakeKernel::default() };
-        let mut scanner = Scanner { has_peers: true, ..scanner() };
-        scanner.scan(&kernel, &snapshot, &engine_at("10.77.0.1"), 1390).end.is_some()
+    let has_end = |announced, capabilities, remotes: &[[u8; 4]]| {
+        scan_with(&with_peer(Some(announced), capabilities), remotes).end.is_some()
     };
-    assert!(!has_end(guessed, Vec::new(), &[real]), "an agent of 0.8 has guessed");
-    assert!(has_end(guessed, Capability::own(), &[real]), "it was upgraded, and follows");
-    assert!(has_end(real, Vec::new(), &[real, [10, 78, 0, 3]]), "a third node has no agent");
-    assert!(!has_end(real, Capability::own(), &[]), "Docker's gossip is slow");
+    assert!(!has_end(GUESSED, Vec::new(), &[REAL]), "an agent of 0.8 has guessed");
+    assert!(has_end(GUESSED, Capability::own(), &[REAL]), "it was upgraded, and follows");
+    assert!(has_end(REAL, Vec::new(), &[REAL, [10, 78, 0, 3]]), "a third node has no agent");
+    assert!(!has_end(REAL, Capability::own(), &[]), "Docker's gossip is slow");
+}
+
+#[test]
+fn a_guessing_node_that_is_away_holds_only_nodes_that_have_an_end() {
+    let mut snapshot = with_peer(Some(GUESSED), Vec::new());
+    let id = NodeId::of_name("n2");
+    let peer = snapshot.nodes.remove(&id).unwrap();
+    snapshot.away.insert(id, peer);
+    let scan = scan_with(&snapshot, &[[10, 78, 0, 3]]);
+    assert_eq!((scan.end, scan.held_by.as_deref()), (None, Some("n2")));
+
+    set_own_part(&mut snapshot, DockerGoal::On);
+    assert_eq!(scan_with(&snapshot, &[[10, 78, 0, 3]]).end, Some(Ok(END)));
+}
+
+#[test]
+fn a_survey_waits_for_the_nodes_that_may_guess() {
+    let (mut scanner, now) = (scanner(), Instant::now());
+    for (announced, has_end) in [(None, false), (Some(GUESSED), false), (Some(REAL), true)] {
+        let mut snapshot = with_peer(announced, Vec::new());
+        snapshot.nodes.retain(|_, node| ["n1", "n2"].contains(&node.name.as_str()));
+        set_own_part(&mut snapshot, DockerGoal::Survey);
+        assert!(scanner.is_due(&snapshot, now), "{announced:?}");
+        assert_eq!(scan_with(&snapshot, &[REAL]).end.is_some(), has_end, "{announced:?}");
+    }
 }
 
 #[test]

@@ -11,9 +11,10 @@ use super::{Report, is_public};
 
 const TURN_ON: &str = "run `portolan encryption on --docker`";
 /// The reason why a node has neither an end nor an obstacle.
-pub(crate) const UNREAD: &str = "its agent cannot read Docker's networks";
+pub(crate) const UNREAD: &str = "its agent cannot tell where Docker's networks send";
 const OTHER_PORT: &str = "its agent and another node's disagree on the Swarm's data path port";
 const UPGRADE: &str = "upgrade all agents, and run `portolan status` on that node";
+const UPGRADE_OR_REMOVE: &str = "upgrade that agent, or remove its node if it is gone for good";
 
 impl Report<'_> {
     /// Returns true if the operator has turned on the encryption of Docker's networks.
@@ -75,14 +76,15 @@ impl Report<'_> {
             Problem::new(Code::DockerPairInClearText, "encryption", observed).remedy(remedy)
         };
         let (me, remotes) = (self.cx.snapshot.me, &self.docker_overlays.remotes);
+        let misread = (self.docker_overlays.held_by.as_ref())
+            .map(|name| format!("the agent on {name} seems to misread Docker's data path"));
+        let held = misread.as_deref().map(|cause| (cause, UPGRADE_OR_REMOVE));
         if self.cx.snapshot.own_docker_part().phase < DockerPhase::Sending {
             let own = self.cx.snapshot.node(&me).filter(|_| !remotes.is_empty());
             return own
                 .map(|own| {
-                    problem(
-                        "all other nodes",
-                        why_plain(&self.cx.snapshot, &me, own, Deployment::current()),
-                    )
+                    let why = why_plain(&self.cx.snapshot, &me, own, Deployment::current());
+                    problem("all other nodes", held.unwrap_or(why))
                 })
                 .into_iter()
                 .collect();
@@ -104,7 +106,10 @@ impl Report<'_> {
             let name = listed.find(|node| node.ready && node.address == Some(*address));
             let name =
                 name.map_or(address.to_string(), |node| format!("{} ({address})", node.name));
-            problem(&name, ("that node has no agent in this cluster", "start one there"))
+            problem(
+                &name,
+                held.unwrap_or(("that node has no agent in this cluster", "start one there")),
+            )
         });
         plain.collect()
     }

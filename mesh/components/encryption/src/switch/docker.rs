@@ -14,6 +14,9 @@ use crate::{
 /// The longest wait for all nodes to pass their phases. Each may first wait for a handshake.
 const PHASES_TIMEOUT: Duration = Duration::from_mins(1);
 const UNFINISHED: &str = "it has not finished the switch";
+/// A cause that `portolan status` shows only while Docker's networks should be encrypted.
+const HIDDEN: &str =
+    "if Docker has its own --exec-root on such a node, first run any container there";
 
 /// Asks the nodes whether they can, runs `tunnel` to turn the overlay's encryption on, and then switches.
 pub(super) async fn turn_on(
@@ -32,6 +35,7 @@ pub(super) async fn turn_on(
         let late = laggards(cluster, survey, has_answered, CONFIRM_TIMEOUT).await?;
         let mut obstacles = lines(&late, UNREAD);
         if !late.is_empty() {
+            obstacles.push(HIDDEN.to_owned());
             obstacles.extend(guessing_nodes(&cluster.inputs().snapshot()).take(LISTED).map(
                 |node| {
                     format!(
