@@ -271,9 +271,16 @@ impl Facts {
 
     /// Returns a row for each virtual address that the service's name has on Docker's own networks.
     fn name_rows(&self, view: &ServiceView) -> Vec<PortRow> {
+        let is_audit = view.service.rules.as_ref().is_some_and(|rules| rules.audit);
         let problem = match &self.components.forwarding.docker_vips {
             VipsStatus::Unused => return Vec::new(),
             VipsStatus::Lost(reason) => Some(reason.clone()),
+            VipsStatus::Failed(reason) if view.service.lists_callers() && !is_audit => {
+                Some(format!(
+                    "its `from` refuses all calls to this address, because Docker's balancer hides the callers: {reason}; call `tasks.{}`",
+                    view.service.name
+                ))
+            }
             _ => None,
         };
         let is_ours = |vip: &DockerAddress| match &self.components.forwarding.docker_vips {

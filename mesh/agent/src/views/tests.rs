@@ -415,6 +415,24 @@ fn a_name_that_leads_nowhere_has_its_reason() {
 }
 
 #[test]
+fn explain_shows_the_address_at_which_a_list_of_callers_refuses_all() {
+    for from in [None, Some(Vec::new())] {
+        let has_list = from.is_some();
+        let mut db = Service::new("db".parse().unwrap());
+        db.docker_vips = vec![DockerAddress { network: "net".into(), ip: [10, 0, 1, 2].into() }];
+        db.rules = Some(portolan_model::Rules { from, ..portolan_model::Rules::default() });
+        let mut facts = facts_with(db, task("t1", Some("db"), 1, "10.208.1.2", TaskState::Healthy));
+        facts.components.forwarding.docker_vips = forwarding::VipsStatus::Failed("no eBPF".into());
+        let explained = facts.node_service(
+            &"db".parse().unwrap(),
+            None,
+            &forwarding::planes::PlanesStats::default(),
+        );
+        assert_eq!(explained.ports[0].problem.is_some(), has_list);
+    }
+}
+
+#[test]
 fn an_unreadable_table_of_ipvs_is_a_problem() {
     let mut facts = facts();
     for failure in [None, Some("lb_n7q7irht4: Permission denied".to_owned())] {
