@@ -385,3 +385,20 @@ fn bans_cover_the_proxy_that_takes_ipv6_clients_to_swarms_mesh() {
     let is_for_ipv6 = |rule: &str| rule.contains("9090") && rule.contains("ipv6");
     assert!(script.lines().any(is_for_ipv6), "{script}");
 }
+
+#[test]
+fn the_meshs_proxy_is_closed_if_only_the_relay_passes_a_required_address() {
+    for (is_required, has_mesh) in [(true, true), (true, false), (false, true)] {
+        let mut node = Node::new();
+        if has_mesh {
+            node.behind = Server::Docker;
+        }
+        node.change_web(|web| {
+            web.proxy_protocol = Some(portolan_model::ProxyProtocol::V2);
+            web.requires_client_address = is_required;
+        });
+        let script = node.script();
+        let closes_proxy = |rule: &str| rule.contains("8080") && rule.contains("transparent 0");
+        assert_eq!(script.lines().any(closes_proxy), is_required && has_mesh, "{script}");
+    }
+}
