@@ -3,7 +3,7 @@
 
 use std::{
     io::{Write, read_to_string},
-    net::{Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     time::Duration,
 };
 
@@ -78,13 +78,18 @@ fn the_fast_path_goes_before_swarms_own_mesh_and_before_nobody_else(plane: Plane
 #[test]
 fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
     let mut cluster = start("balancer", 1, Machines::Swarm, Plane::Ebpf)?;
-    cluster.docker(0, "service create -d --name web -p 8080:80 -p 8080:80/udp web:blue")?;
-    cluster.wait_served("web", 1)?;
-
+    let create = "service create -d --name web -p 8080:80 -p 8080:80/udp";
     if Engine::has_balancer() {
+        cluster.docker(0, &format!("{create} web:blue"))?;
+        cluster.wait_served("web", 1)?;
         let address = balancer_address(&cluster)?;
         return try_balancer(&mut cluster, address);
     }
+
+    // From 29.8 on, Docker opens its mesh even without IPVS, unless one of the service's ports is taken.
+    let _taken = cluster.node(0).enter(|| Ok(TcpListener::bind("0.0.0.0:8081")?))?;
+    cluster.docker(0, &format!("{create} -p 8081:80 web:blue"))?;
+    cluster.wait_healthy(0, "web", 1)?;
 
     // A namespace on Docker's bridge stands in for the balancer, with the rules that Docker has for one.
     let gateway = "network inspect -f '{{(index .IPAM.Config 0).Gateway}}' docker_gwbridge";
