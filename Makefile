@@ -69,7 +69,7 @@ plugin: ## Build the network plugin portolan:latest, and create it if DOCKER_HOS
 	$(STATIC) -p portolan-plugin
 	@rm -rf $(STATIC_DIR)/plugin && mkdir -p $(STATIC_DIR)/plugin/rootfs
 	@cp deploy/plugin/config.json $(STATIC_DIR)/plugin
-	@install $(STATIC_DIR)/portolan-plugin $(STATIC_DIR)/plugin/rootfs
+	@cp $(STATIC_DIR)/portolan-plugin $(STATIC_DIR)/plugin/rootfs
 	@strip $(STATIC_DIR)/plugin/rootfs/portolan-plugin 2>/dev/null || true
 	@if [ -n "$$DOCKER_HOST" ]; then docker plugin create portolan:latest $(STATIC_DIR)/plugin; fi
 	@echo 'Copy $(STATIC_DIR)/plugin to every node, and run there:'

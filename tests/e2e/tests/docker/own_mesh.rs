@@ -126,7 +126,7 @@ fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
 
 /// Docker 29.8 opens a port of its mesh as it does for a container on the gateway's bridge. So a green one stands for the mesh.
 fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) -> Result<()> {
-    // With the nftables back end, the mesh of Docker 29.10 refuses a port that equals its target.
+    // With the nftables back end, Docker 29.10's mesh refuses connections if the published and target ports match.
     cluster.docker(0, "service create -d --name late -e PORT=81 -p 80:81 -p 80:81/udp web:blue")?;
     cluster.wait_served("late", 1)?;
     let (v4, v6) = (cluster.node(0).at(80), cluster.node(0).at_v6(80));
@@ -141,7 +141,7 @@ fn docker_opens_a_port_whenever_it_likes(cluster: &mut Cluster, plane: Plane) ->
     let from_container = format!("run --rm web:green wget -qO- http://{v4}/page");
     ensure!(cluster.docker(0, &from_container)?.contains("blue"));
 
-    // Without a balancer, that mesh is a dead end, which has to get no client while an agent runs.
+    // Without a balancer, that mesh is a dead end, so a running agent must keep clients away from it.
     let has_balancer = Engine::has_balancer();
     let is_open =
         cluster.node(0).run("ss -Hltnp sport 80".split(' '))?.stdout.contains("docker-proxy");
