@@ -105,6 +105,15 @@ impl Cluster {
         Ok(mesh)
     }
 
+    /// Takes one of a service's ports, so that Docker opens none of them. From 29.8 on, it opens its mesh even without
+    /// IPVS, and the agent then bypasses an imitation too.
+    ///
+    /// # Errors
+    /// Fails if the port is taken already.
+    pub fn keep_mesh_closed(&self, node: usize, port: u16) -> Result<std::net::TcpListener> {
+        self.node(node).enter(|| Ok(std::net::TcpListener::bind(("0.0.0.0", port))?))
+    }
+
     /// Runs `docker` on a node with the arguments in `line`, and returns its output. Arguments that contain spaces are
     /// in single quotes.
     ///

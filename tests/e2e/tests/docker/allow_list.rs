@@ -1,9 +1,6 @@
 //! A service's list of allowed clients, at the ports that Docker serves.
 
-use std::{
-    net::TcpListener,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{
@@ -34,8 +31,7 @@ fn a_port_that_docker_serves_has_the_list_of_its_service(plane: Plane) -> Result
     let mut cluster = Cluster::start("dlist", options)?;
     cluster.load_images()?;
     let _mesh = cluster.imitate_mesh(0, 8080)?;
-    // From 29.8 on, Docker opens its mesh even without IPVS, unless one of the service's ports is taken.
-    let _taken = cluster.node(0).enter(|| Ok(TcpListener::bind("0.0.0.0:8081")?))?;
+    let _taken = cluster.keep_mesh_closed(0, 8081)?;
     let options = "-p 8080:80 -p 8081:80 --label portolan.allow=192.0.2.0/24";
     cluster.docker(0, &format!("service create -d --name web {options} web:blue"))?;
     cluster.wait_healthy(0, "web", 1)?;

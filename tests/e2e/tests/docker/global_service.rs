@@ -75,8 +75,7 @@ fn one_command_installs_upgrades_and_removes_the_service_under_load() -> Result<
     let _sshd = installation::start_sshd(manager, &engines[1..])?;
     let _registry = installation::start_registry(&engines, "")?;
     let _mesh = cluster.imitate_mesh(0, 8090)?;
-    // From 29.8 on, Docker opens its mesh even without IPVS, unless one of the service's ports is taken.
-    let take = || cluster.node(0).enter(|| Ok(std::net::TcpListener::bind("0.0.0.0:8090")?));
+    let take = || cluster.keep_mesh_closed(0, 8090);
     let _taken = (!portolan_testbed::Engine::has_balancer()).then(take).transpose()?;
     cluster.docker(
         0,

@@ -3,7 +3,7 @@
 
 use std::{
     io::{Write, read_to_string},
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
@@ -86,8 +86,7 @@ fn restrictions_hold_at_the_address_of_swarms_balancer() -> Result<()> {
         return try_balancer(&mut cluster, address);
     }
 
-    // From 29.8 on, Docker opens its mesh even without IPVS, unless one of the service's ports is taken.
-    let _taken = cluster.node(0).enter(|| Ok(TcpListener::bind("0.0.0.0:8081")?))?;
+    let _taken = cluster.keep_mesh_closed(0, 8081)?;
     cluster.docker(0, &format!("{create} -p 8081:80 web:blue"))?;
     cluster.wait_healthy(0, "web", 1)?;
 
