@@ -63,9 +63,13 @@ pub(super) async fn explain(
                     ),
                 ));
             }
-            None => match facts.explained_unserved(&query.what) {
-                Some(service) => explanation.services.push(service),
-                None => explanation.near = near,
+            None => match (facts.explained_unserved(&query.what), facts.unread_engine()) {
+                (Some(service), _) => explanation.services.push(service),
+                (None, Some(problem)) => {
+                    let error = format!("cannot tell whether {} exists: {problem}", query.what);
+                    return Err(Refusal::new(axum::http::StatusCode::CONFLICT, error));
+                }
+                (None, None) => explanation.near = near,
             },
         },
         Subject::Range(range) => {

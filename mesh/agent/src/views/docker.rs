@@ -103,10 +103,12 @@ impl Facts {
         self.cx.config.docker == DockerChoice::Auto && self.cx.known().is_none()
     }
 
-    /// Returns the problems of the engine, of ports that the agent takes
-    /// from the Swarm, and of services that Docker declares but the cluster does not have. The last
-    /// known state is served meanwhile.
-    pub(super) fn docker_problems(&self) -> Vec<Problem> {
+    /// Returns the reason why the agent has never read its engine, which may therefore have unknown services.
+    pub(crate) fn unread_engine(&self) -> Option<Problem> {
+        self.link_problem().filter(|_| self.cx.known().is_none())
+    }
+
+    fn link_problem(&self) -> Option<Problem> {
         let link = match self.cx.docker.as_ref().map(|seen| &seen.link) {
             None | Some(EngineLink::Connecting | EngineLink::Up) => None,
             Some(EngineLink::Absent(_)) if self.no_engine_is_fine() => None,
@@ -117,7 +119,14 @@ impl Facts {
                 Some(Problem::new(Code::DockerTroubled, "docker", reason))
             }
         };
-        let link = link.map(|problem| self.with_quorum_remedy(problem));
+        link.map(|problem| self.with_quorum_remedy(problem))
+    }
+
+    /// Returns the problems of the engine, of ports that the agent takes
+    /// from the Swarm, and of services that Docker declares but the cluster does not have. The last
+    /// known state is served meanwhile.
+    pub(super) fn docker_problems(&self) -> Vec<Problem> {
+        let link = self.link_problem();
         let taken = self.is_in_swarm().then(|| ports_of_swarm(&self.cx.config));
         let unserved = self.unserved_services().into_iter().flat_map(|row| {
             let problems = row.problems.into_iter();

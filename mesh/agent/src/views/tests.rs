@@ -433,6 +433,19 @@ fn explain_shows_the_address_at_which_a_list_of_callers_refuses_all() {
 }
 
 #[test]
+fn an_engine_that_never_answered_may_have_any_service() {
+    let mut facts = facts();
+    for (link, is_unread) in [
+        (EngineLink::Down("no answer".into()), true),
+        (EngineLink::Troubled("no answer".into()), true),
+        (EngineLink::Up, false),
+    ] {
+        facts.cx.docker = Some(EngineView { link, known: None });
+        assert_eq!(facts.unread_engine().is_some(), is_unread);
+    }
+}
+
+#[test]
 fn an_unreadable_table_of_ipvs_is_a_problem() {
     let mut facts = facts();
     for failure in [None, Some("lb_n7q7irht4: Permission denied".to_owned())] {
