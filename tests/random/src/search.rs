@@ -46,7 +46,7 @@ pub fn from_environment() -> Result<()> {
 
     let evaluated = search.judge.evaluated();
     println!("The checks have passed so often: {evaluated:?}");
-    ensure!(failed.is_empty(), "the cluster has differed from the model in {}", failed.join(", "));
+    ensure!(failed.is_empty(), "the cluster has differed from the model:\n{}", failed.join("\n"));
     let is_reachable = |check: &&Check| match check {
         Check::NoClearText => search.machine.has_modules,
         _ => true,
@@ -104,7 +104,7 @@ impl Search {
         Ok(starts.map(draw).collect())
     }
 
-    /// Runs all traces, also after a failure. Returns the names of those that have failed.
+    /// Runs all traces, also after a failure. Returns a line for each that has failed.
     fn run_all(&self, traces: Vec<(String, Trace)>, replays: usize) -> Result<Vec<String>> {
         let is_verbose = traces.len() == 1 || self.jobs == 1;
         let queue = Mutex::new(traces.into_iter());
@@ -116,7 +116,7 @@ impl Search {
                 let report = run(&trace, &self.judge, is_verbose);
                 if let Some(failure) = &report.failure {
                     self.show_failure(&name, &trace, failure, replays)?;
-                    failed.push(name);
+                    failed.push(format!("{name}, step {}: {failure}", failure.steps));
                 } else {
                     println!("{name}: {} steps have passed", report.coverage.steps);
                 }
