@@ -220,15 +220,26 @@ fn a_drained_manager_is_reported_gives_its_ports_back_and_keeps_its_image() -> R
     })
 }
 
-/// Drains a node. A listener stands in for Swarm's mesh, because the fast path gives way to both at the same time.
+/// Drains a node. Unless Docker has opened the port, a listener stands in for Swarm's mesh, because the fast path gives
+/// way to both at the same time.
 fn gives_ports_back(cluster: &Cluster, node: usize) -> Result<()> {
     drain(cluster, node)?;
     let ended = Instant::now();
-    let _mesh = portolan_e2e::answers::whoami_server(cluster.node(node), "mesh", WEB)?;
+    let listeners = sh(cluster.engine(node)?, &format!("ss -Hltnp sport {WEB}"))?;
+    let is_dockers = listeners.contains("docker");
+    let stand_in = || portolan_e2e::answers::whoami_server(cluster.node(node), "mesh", WEB);
+    let _mesh = (!is_dockers).then(stand_in).transpose()?;
 
     let port = cluster.node(node).at(WEB).to_string();
-    wait_until(PATIENCE, "the listener gets the clients", || {
-        Ok(http_get(&cluster.client, &port)?.body.contains("mesh").then_some(()))
+    let client = format!("client: {}:", cluster.client.ipv4());
+    wait_until(PATIENCE, "the mesh gets the clients", || {
+        let answer = http_get(&cluster.client, &port);
+        let has_given_way = match (is_dockers, portolan_testbed::Engine::has_balancer()) {
+            (false, _) => answer?.body.contains("mesh"),
+            (true, true) => !answer?.body.contains(&client),
+            (true, false) => answer.is_err(),
+        };
+        Ok(has_given_way.then_some(()))
     })?;
     ensure!(ended.elapsed() < Duration::from_secs(10), "{:?}", ended.elapsed());
     Ok(())
