@@ -183,10 +183,17 @@ test-kernels: root ## Test other kernels and a Swarm with IPVS in virtual machin
 
 # tests/parity/README.md explains the variables PARITY_*, which make passes on to the test.
 .PHONY: test-parity
+test-parity: TIER_OPTIONS = --no-capture
 test-parity: root ## Compare Portolan with Docker alone on a Swarm with IPVS, in a virtual machine, and store Docker's answers
+ifeq ($(TEST_FIREWALL),nftables)
+	@# This balancer needs no IPVS, and so no virtual machine. The stored answers are those of IPVS.
+	@.ci/deps build demo test parity
+	@NEXTEST_RETRIES=0 $(RUN_TIER)
+else
 	@.ci/deps build demo test kernels parity
 	@PORTOLAN_DOCKER_PATH=$$($(DOCKER_PATH)) || exit; export PORTOLAN_DOCKER_PATH; \
 	    $(MAKE) --no-print-directory build && CARGO='$(CARGO)' tests/parity/run $(or $(CARGO_TARGET_DIR),target)/kernels
+endif
 
 .PHONY: test-parity-quick
 test-parity-quick: TIER_OPTIONS = --no-capture

@@ -1,8 +1,7 @@
 //! The course of a run: Docker alone, the installation on the same Swarm, and the replacement of all containers.
 
-use std::path::Path;
-
 use anyhow::{Result, ensure};
+use portolan_testbed::Engine;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::{
@@ -16,9 +15,9 @@ use crate::{
     world::World,
 };
 
-/// Compares Portolan with a Swarm that has IPVS, and prints Docker's answers for storing.
+/// Compares Portolan with a Swarm that has a balancer, and prints Docker's answers for storing.
 pub fn compare_with_swarm() -> Result<()> {
-    ensure!(Path::new("/proc/net/ip_vs").exists(), "IPVS is not loaded: run `make test-parity`");
+    ensure!(Engine::has_balancer(), "Docker has no balancer: run `make test-parity`");
     let subjects = Subject::selected()?;
     let mut report = Report::new();
 
