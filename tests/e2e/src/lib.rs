@@ -19,6 +19,7 @@ pub mod floating;
 pub mod flood;
 pub mod fresh_machine;
 pub mod held_calls;
+pub mod https_tutorial;
 pub mod installation;
 pub mod internet;
 mod kernel;

@@ -1,43 +1,20 @@
 //! Types the commands of docs/https.md on a Swarm, and kills the node that holds the address.
 
 use std::{
-    fs,
     io::{BufRead, BufReader, Read, Write},
     net::{IpAddr, TcpStream},
-    process::Command,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Machines, Options, PATIENCE, Plane, stream::connect};
-use portolan_testbed::{Node, Output, binary, output_within, wait_until};
+use portolan_e2e::{
+    Cluster, Machines, Options, PATIENCE, Plane,
+    https_tutorial::{ADDRESS, BIG, Tutorial, run_in, wait_logged},
+    stream::connect,
+};
+use portolan_testbed::{Node, Output, wait_until};
 
 use crate::sh;
-
-const PAGE: &str = include_str!("../../../../docs/https.md");
-const ADDRESS: &str = "10.77.0.200";
-/// The tests have no registry, so Traefik and PostgreSQL come from the machine.
-const PROGRAMS: &str = "
-version: '3.8'
-services:
-  proxy: {volumes: ['TRAEFIK:/traefik:ro']}
-  db:
-    user: '65534'
-    environment: {PATH: 'BIN:/bin:/usr/bin', PGUSER: postgres}
-    volumes: ['/etc/passwd:/etc/passwd:ro', '/lib:/lib:ro', '/lib64:/lib64:ro', '/usr:/usr:ro']
-    command: [sh, -c, 'BIN/initdb -N -U postgres /dev/shm/db && exec BIN/postgres -D /dev/shm/db -k /dev/shm -h 0.0.0.0 -F']
-";
-/// An application with a page, a large file, a WebSocket that echoes lines, and a log of its requests.
-const SHOP: &str = r#"{"Env":["HOME=/tmp"],"Cmd":["sh","-c","cd /tmp; echo shop >index.html; dd if=/dev/zero of=big bs=1M count=32; printf ':80\nlog\nreverse_proxy /ws 127.0.0.1:81\nfile_server\n' >Caddyfile; websocketd --port=81 cat & exec caddy run"]}"#;
-const BIG: u64 = 32 << 20;
-
-/// Returns the page's block of commands that has a word, with the addresses of the test.
-fn block(word: &str, banned: &Node) -> Result<String> {
-    let mut blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-    let block = blocks.find(|block| block.contains(word)).context(word.to_owned())?;
-    let block = block.replace("-c shop.yml", "-c shop.yml -c programs.yml");
-    Ok(block.replace("192.0.2.100", ADDRESS).replace("198.51.100.7", &banned.ipv4().to_string()))
-}
 
 /// Sends a request through socat, which does the TLS, and reads the head of the response.
 fn request(client: &Node, head: &str) -> Result<(BufReader<TcpStream>, String)> {
@@ -58,20 +35,6 @@ fn chat(socket: &mut BufReader<TcpStream>) -> Result<()> {
     socket.read_exact(&mut frame)?;
     ensure!(frame == *b"\x81\x05hello", "{frame:?}");
     Ok(())
-}
-
-/// Returns true if a service's container gets a connection to the database.
-fn reaches_database(cluster: &Cluster, service: &str) -> Result<bool> {
-    Ok(run_in(cluster, service, "nc -w 2 db 5432 -e true")?.status.success())
-}
-
-fn run_in(cluster: &Cluster, service: &str, line: &str) -> Result<Output> {
-    let place = |node| {
-        let id = cluster.docker(node, &format!("ps -q -f name={service}")).ok()?;
-        (!id.is_empty()).then_some((node, id))
-    };
-    let (node, id) = (0..2).find_map(place).context("it has no container")?;
-    cluster.try_docker(node, &format!("exec {id} {line}"))
 }
 
 /// Runs a command, and makes one visit after the other meanwhile. Each has to succeed.
@@ -97,51 +60,26 @@ fn under_load(
 fn https_on_one_address_outlives_its_holder() -> Result<()> {
     let mut cluster =
         Cluster::start("dt-https", Options::nodes(3).on(Machines::Swarm).plane(Plane::Ebpf))?;
-    let images = [
-        ("traefik:v3", r#"{"Entrypoint":["/traefik"]}"#),
-        ("postgres:17", "{}"),
-        ("shop:1", SHOP),
-        ("shop:2", SHOP),
-    ];
-    cluster.load_programs(&["caddy", "websocketd"], &images)?;
-    let (banned, dir, ip) =
-        (cluster.lab.client("c2")?, cluster.file(0, "shop"), ADDRESS.parse::<IpAddr>()?);
-    fs::create_dir(&dir)?;
-    let traefik = sh(cluster.engine(0)?, "realpath $(command -v traefik)")?;
-    let postgres = sh(cluster.engine(0)?, "ls -d /usr/lib/postgresql/*/bin | tail -1")?;
-    let programs = PROGRAMS.replace("TRAEFIK", traefik.trim()).replace("BIN", postgres.trim());
-    fs::write(dir.join("programs.yml"), programs)?;
-    let (program, socket) = (binary()?, cluster.file(0, "agent.sock"));
-    let portolan =
-        format!(r#"portolan() {{ {} --socket {} "$@"; }}"#, program.display(), socket.display());
-    let typed = |mut shell: Command, word: &str| -> Result<Output> {
-        let script = format!("{portolan}\ncd {}\n{}", dir.display(), block(word, &banned)?);
-        output_within(
-            shell.args(["-ec", &script]).env("DOCKER_HOST", "unix:///run/docker.sock"),
-            PATIENCE,
-        )
-    };
+    let tutorial = Tutorial::prepare(&cluster)?;
+    let (banned, ip) = (&tutorial.banned, IpAddr::from(ADDRESS));
+    let typed = |word: &str| tutorial.on_manager(&cluster, word);
     // The node that will die gets no task.
     cluster.docker(0, "node update --availability pause n3")?;
     for word in ["openssl req", "stack deploy"] {
-        typed(cluster.engine(0)?.command("sh"), word)?.success()?;
+        typed(word)?.success()?;
     }
     cluster.wait_served("shop_proxy", 2)?;
     cluster.wait_holder(ip)?;
-    let visit = |from: &Node| typed(from.command("sh"), "curl")?.success();
-    for client in [&cluster.client, &banned] {
+    let visit = |from: &Node| tutorial.visit(from, ADDRESS);
+    for client in [&cluster.client, banned] {
         ensure!(
             wait_until(PATIENCE, "the shop answers", || visit(client).map(Some))?.stdout
                 == "shop\n"
         );
-        wait_until(PATIENCE, "the application's log has the client", || {
-            let log = cluster.try_docker(0, "service logs --raw shop_app")?;
-            let line = format!(r#""X-Forwarded-For":["{}"]"#, client.ipv4());
-            Ok((log.stdout + &log.stderr).contains(&line).then_some(()))
-        })?;
+        wait_logged(&cluster, client)?;
     }
 
-    let encrypted = typed(cluster.engine(0)?.command("sh"), "encryption on")?;
+    let encrypted = typed("encryption on")?;
     let has_wireguard = banned.run(["ip", "link", "add", "wg0", "type", "wireguard"]).is_ok();
     ensure!(encrypted.status.success() == has_wireguard, "{encrypted:?}");
     ensure!((encrypted.stdout + &encrypted.stderr).contains(if has_wireguard {
@@ -150,26 +88,16 @@ fn https_on_one_address_outlives_its_holder() -> Result<()> {
         "WireGuard"
     }));
 
-    let calls = |service: &str, is_allowed: bool| {
-        wait_until(PATIENCE, format!("{service} reaches the database: {is_allowed}"), || {
-            Ok((reaches_database(&cluster, service)? == is_allowed).then_some(()))
-        })
-    };
-    calls("shop_proxy", true)?;
-    typed(cluster.engine(0)?.command("sh"), "portolan.from")?.success()?;
-    calls("shop_proxy", false)?;
-    calls("shop_app", true)?;
+    tutorial.limit_callers(&cluster)?;
     visit(&cluster.client)?;
 
-    let shell = cluster.engine(0)?.command("sh");
-    under_load(|| typed(shell, "--image shop:2")?.success(), || visit(&cluster.client))?;
+    under_load(|| typed("--image shop:2")?.success(), || visit(&cluster.client))?;
 
     let query = || run_in(&cluster, "shop_app", "nc -w 60 db.shopnet 5432 -e true")?.success();
     wait_until(PATIENCE, "the new application reaches the database", || query().map(Some))?;
-    let shell = cluster.engine(0)?.command("sh");
-    under_load(|| typed(shell, "--force shop_db")?.success(), query)?;
+    under_load(|| typed("--force shop_db")?.success(), query)?;
 
-    typed(cluster.engine(0)?.command("sh"), "portolan ban")?.success()?;
+    typed("portolan ban")?.success()?;
     // With a list such as CrowdSec's, the connections below have to move from gate to gate.
     for node in 0..3 {
         sh(
@@ -189,14 +117,14 @@ fn https_on_one_address_outlives_its_holder() -> Result<()> {
         let to = (ip, 443).into();
         banned.enter(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(500)).is_err()))
     };
-    cluster.cli(0, &["address", "add", ADDRESS, "--nodes", "n3"])?;
-    cluster.cli(0, &["address", "rm", ADDRESS])?;
+    cluster.cli(0, &["address", "add", &ip.to_string(), "--nodes", "n3"])?;
+    cluster.cli(0, &["address", "rm", &ip.to_string()])?;
     ensure!(cluster.wait_holder(ip)? == 2 && is_banned()?);
     visit(&cluster.client)?;
 
     let tls = format!(
         "OPENSSL:{ADDRESS}:443,cafile={}/ca.crt,commonname=shop.example,snihost=shop.example,rcvbuf=65536",
-        dir.display()
+        tutorial.dir.display()
     );
     let client = &cluster.client;
     let _tls = client

@@ -7,6 +7,7 @@ mod behind_proxy;
 mod between;
 mod data_path;
 mod encryption;
+mod https;
 mod install;
 mod ipvs;
 mod package;
