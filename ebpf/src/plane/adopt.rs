@@ -136,7 +136,7 @@ impl EbpfPlane {
             backends,
             policy: Policy {
                 callers: None,
-                canary_callers: Vec::new(),
+                task_callers: Vec::new(),
                 balancing: balancing(value.flags),
                 local_first: label.local_first != 0,
                 tcp_idle_ms: (label.tcp_idle_ms > 0).then_some(label.tcp_idle_ms),

@@ -72,7 +72,7 @@ impl EbpfPlane {
         let mut others = spec.backends.iter();
         let others = others.any(|other| takes_flows(other) && other.task != backend.task);
         let is_filtered = spec.policy.callers.is_some()
-            || spec.policy.canary_callers.iter().any(|canary| canary.tasks.contains(&backend.task));
+            || spec.policy.task_callers.iter().any(|group| group.tasks.contains(&backend.task));
         let value = BackendValue {
             ip,
             ip6,

@@ -50,7 +50,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             allow: Clients::all(),
             allow_shared: None,
             callers: None,
-            canary_callers: Vec::new(),
+            task_callers: Vec::new(),
             plane: PlaneChoice::Auto,
             is_swarms: false,
             frees_port: false,

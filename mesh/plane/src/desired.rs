@@ -5,13 +5,12 @@ use std::{cell::OnceCell, collections::BTreeSet, net::IpAddr, sync::Arc};
 use portolan_firewall::Clients;
 use portolan_model::{
     Availability, Balancing, ClientLimits, Directory, EndpointMode, INGRESS_NETWORK, OpenPorts,
-    Peer, Ports, Protocol, PublishMode, ServiceView, Side, Snapshot, TaskRoute, TaskState,
-    UdpTimeout, Workload, claims,
+    Protocol, PublishMode, ServiceView, Snapshot, TaskRoute, TaskState, UdpTimeout, claims,
 };
 
 use crate::{
-    Backend, CanaryCallers, Frontend, FrontendAddress, FrontendSpec, Frontends, Hold, HoldSettings,
-    Ipv6Clients, Policy, Sources, backends,
+    Backend, Frontend, FrontendAddress, FrontendSpec, Frontends, Hold, HoldSettings, Ipv6Clients,
+    Policy, Sources, backends, callers,
 };
 
 /// Returns every frontend that this node has to serve:
@@ -32,7 +31,7 @@ pub fn frontends(snapshot: &Snapshot) -> Frontends {
 }
 
 /// Returns the frontends of one service. They depend only on the service, its canaries, their tasks and the
-/// networks, unless it [`has_callers`]. The first such service fills `directory`. With `local_bridges`, its ports at those addresses
+/// networks, unless it [`callers::has_callers`]. The first such service fills `directory`. With `local_bridges`, its ports at those addresses
 /// and on loopback lead only to this node's tasks.
 pub(crate) fn of_service<'a>(
     snapshot: &'a Snapshot,
@@ -43,66 +42,11 @@ pub(crate) fn of_service<'a>(
 ) -> impl Iterator<Item = FrontendSpec> + 'a {
     let vips = vips(snapshot, view, holds).map(move |mut spec| {
         let FrontendAddress::Vip(network, _) = &spec.frontend.address else { return spec };
-        let callers = |owner: &ServiceView| {
-            // In a canary's rules, names mean what they mean for its primary.
-            let mut workload = Workload::of_service(&view.service);
-            workload.rules.clone_from(&owner.service.rules);
-            workload.project = workload.project.or_else(|| owner.service.stack.clone());
-            callers(
-                snapshot,
-                directory.get_or_init(|| Directory::of(snapshot)),
-                &workload,
-                network.as_str(),
-            )
-        };
-        if lists_callers(view) {
-            spec.policy.callers = Some(callers(view));
-        } else {
-            let canaries = restricted_canaries(snapshot, view);
-            spec.policy.canary_callers = canaries
-                .map(|canary| CanaryCallers {
-                    tasks: canary.tasks.clone(),
-                    callers: callers(canary),
-                })
-                .collect();
-        }
+        let directory = || directory.get_or_init(|| Directory::of(snapshot));
+        callers::restrict(&mut spec.policy, (snapshot, directory), view, network.as_str());
         spec
     });
     published(snapshot, view, holds, local_bridges).chain(vips)
-}
-
-/// Returns true if only some tasks may connect to a service's virtual addresses, or to a canary behind them.
-pub(crate) fn has_callers(snapshot: &Snapshot, view: &ServiceView) -> bool {
-    lists_callers(view) || restricted_canaries(snapshot, view).next().is_some()
-}
-
-fn restricted_canaries<'a>(
-    snapshot: &'a Snapshot,
-    view: &'a ServiceView,
-) -> impl Iterator<Item = &'a ServiceView> {
-    snapshot.sides(view).skip(1).filter(|canary| lists_callers(canary))
-}
-
-/// Returns true if a service's tasks ignore some callers on Portolan's networks.
-pub fn lists_callers(view: &ServiceView) -> bool {
-    let enforces = view.service.rules.as_ref().is_some_and(|rules| !rules.audit);
-    enforces && view.service.lists_callers() && !view.service.networks.is_empty()
-}
-
-/// Returns the tasks that a service's rules allow, and this node's own processes.
-fn callers(
-    snapshot: &Snapshot,
-    directory: &Directory,
-    workload: &Workload,
-    network: &str,
-) -> Vec<(Ports, Clients)> {
-    let rules = workload.rules.as_ref().and_then(|rules| rules.of(Side::From)).unwrap_or_default();
-    let allowed = rules.into_iter().map(|rule| match rule.peer {
-        Peer::Range(range) => (rule.ports, range.into()),
-        peer => (rule.ports, directory.meant(workload, &peer).into_iter().collect()),
-    });
-    let own = snapshot.addresses_of_node(network, &snapshot.me);
-    allowed.chain([(Ports::ALL, own.into_iter().collect())]).collect()
 }
 
 fn published<'a>(
@@ -224,7 +168,7 @@ fn spec(
             },
             allow_shared: None,
             callers: None,
-            canary_callers: Vec::new(),
+            task_callers: Vec::new(),
             plane: service.plane,
             limits: if east_west { ClientLimits::default() } else { service.limits },
             requires_client_address: !east_west && service.requires_client_address,

@@ -16,7 +16,7 @@ use crate::{
     AllowLists, Allowed, Frontend, FrontendAddress, FrontendSpec, Frontends, Hold, HoldSettings,
     Policy,
     allowed::SharedSets,
-    desired,
+    callers, desired,
     waits::{Moment, Presence, Waits},
 };
 
@@ -29,7 +29,7 @@ pub(crate) struct DesiredCache {
     /// The clients of the services that have an `allow` option.
     allowed: BTreeMap<ServiceId, Arc<Allowed>>,
     shared_sets: SharedSets,
-    /// The services for which [`desired::has_callers`] is true.
+    /// The services for which [`callers::has_callers`] is true.
     with_callers: BTreeSet<ServiceId>,
     /// The services whose clients have to wait.
     waits: BTreeMap<ServiceId, Waits>,
@@ -139,7 +139,7 @@ impl DesiredCache {
             if snapshot
                 .services
                 .get(&service)
-                .is_some_and(|view| desired::has_callers(snapshot, view))
+                .is_some_and(|view| callers::has_callers(snapshot, view))
             {
                 self.with_callers.insert(service.clone());
             } else {
@@ -269,7 +269,13 @@ fn changed(before: &Snapshot, after: &Snapshot) -> BTreeSet<ServiceId> {
         DiffItem::Add(_, task) | DiffItem::Remove(_, task) => [Some(task), None],
         DiffItem::Update { old, new } => [Some(old.1), Some(new.1)],
     });
-    let of_tasks = tasks.filter_map(|task| task?.task.service.clone());
+    // A container's labels may list its callers.
+    let containers = before.containers.diff(&after.containers).map(|item| match item {
+        DiffItem::Add(at, _) | DiffItem::Remove(at, _) | DiffItem::Update { new: (at, _), .. } => {
+            after.tasks.get(&at.0)
+        }
+    });
+    let of_tasks = tasks.chain(containers).filter_map(|task| task?.task.service.clone());
     let mut all: BTreeSet<ServiceId> = services.chain(of_tasks).collect();
     let primaries = all.iter().filter_map(|id| after.services.get(id)?.links.primary.as_ref());
     all.extend(primaries.map(|it| it.id.clone()).collect::<Vec<_>>());

@@ -144,9 +144,9 @@ pub struct Policy {
     /// the backend has to check them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub callers: Option<Vec<(Ports, Clients)>>,
-    /// The same for the tasks of each canary that lists its callers while its primary does not.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub canary_callers: Vec<CanaryCallers>,
+    /// The same for tasks with other rules: those of a canary, or of their containers' labels.
+    #[serde(rename = "canary_callers", default, skip_serializing_if = "Vec::is_empty")]
+    pub task_callers: Vec<TaskCallers>,
     /// The plane that the service asks for.
     pub plane: PlaneChoice,
     /// True if the port belongs to a Swarm's service. Docker may open it at any moment, so no plane must hold it.
@@ -195,10 +195,10 @@ impl Policy {
     }
 }
 
-/// The callers that the tasks of one canary accept.
+/// The callers that some tasks accept.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct CanaryCallers {
-    /// The canary's tasks.
+pub struct TaskCallers {
+    /// The tasks.
     pub tasks: Vec<TaskId>,
     /// See [`Policy::callers`].
     pub callers: Vec<(Ports, Clients)>,
@@ -238,14 +238,14 @@ impl FrontendSpec {
         }
     }
 
-    /// Returns the tasks of the canaries whose own rules refuse a caller at a port.
+    /// Returns the tasks whose own rules refuse a caller at a port.
     pub fn refusing_tasks(&self, caller: IpAddr, port: u16) -> Vec<TaskId> {
         let allows = |(ports, callers): &(Ports, Clients)| {
             ports.contains((self.frontend.protocol, port)) && callers.contains(caller)
         };
         let refusing =
-            self.policy.canary_callers.iter().filter(|canary| !canary.callers.iter().any(allows));
-        refusing.flat_map(|canary| canary.tasks.iter().cloned()).collect()
+            self.policy.task_callers.iter().filter(|group| !group.callers.iter().any(allows));
+        refusing.flat_map(|group| group.tasks.iter().cloned()).collect()
     }
 
     /// Returns the backends that get new flows.

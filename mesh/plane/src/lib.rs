@@ -10,6 +10,7 @@ mod allowed;
 mod backends;
 pub mod balancing;
 mod ban_list;
+mod callers;
 mod client_stats;
 pub mod contract;
 mod data_plane;
@@ -30,17 +31,18 @@ mod waits;
 pub use allow_lists::AllowLists;
 pub use allowed::Allowed;
 pub use ban_list::BanList;
+pub use callers::ignores_callers;
 pub use client_stats::{CLIENT_REFUSALS, ClientStats, LastMinute};
 pub use data_plane::{
     BackendStats, ConnectTimes, DataPlane, Failure, FlowView, FrontendStats, OpError, Outcomes,
     PlaneKind, PlaneStats, Unavailable,
 };
-pub use desired::{frontends, lists_callers};
+pub use desired::frontends;
 pub use engine_ports::EnginePorts;
 pub use fake::{FakePlane, FaultyPlane};
 pub use frontend::{
-    Backend, BackendState, CanaryCallers, Frontend, FrontendAddress, FrontendSpec, Frontends,
-    Policy, Sources,
+    Backend, BackendState, Frontend, FrontendAddress, FrontendSpec, Frontends, Policy, Sources,
+    TaskCallers,
 };
 pub use frontend_status::{FrontendStatus, Server, Way};
 pub use hold::{Held, Hold, HoldSettings, Ipv6Clients};

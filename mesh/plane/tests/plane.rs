@@ -7,6 +7,8 @@
 
 #[path = "plane/allow_lists.rs"]
 mod allow_lists;
+#[path = "plane/callers.rs"]
+mod callers;
 #[path = "plane/deployments.rs"]
 mod deployments;
 #[path = "plane/firewall.rs"]

@@ -230,8 +230,7 @@ impl Judge {
 }
 
 fn lists_callers(snapshot: &Snapshot, task: &TaskId) -> bool {
-    let service = snapshot.tasks.get(task).and_then(|view| view.task.service.as_ref());
-    service.and_then(|id| snapshot.services.get(id)).is_some_and(portolan_plane::lists_callers)
+    snapshot.tasks.get(task).is_some_and(|task| portolan_plane::ignores_callers(snapshot, task))
 }
 
 fn refused(stats: &FrontendStats, reason: &str) -> u64 {
