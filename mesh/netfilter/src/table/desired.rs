@@ -2,13 +2,15 @@
 
 use std::fmt;
 
-use crate::{Chain, Definition, SetChange};
+use crate::{Chain, Definition, Set, SetChange};
 
 /// The contents that a [`crate::Table`] should have. A function returns their definitions, because a later restoration must not
 /// bring back what has ended meanwhile, such as a ban or a link.
 pub struct Desired {
     tables: Box<dyn Fn() -> Vec<Definition> + Send + Sync>,
     pub(super) is_in_place: bool,
+    /// See [`Self::with_stopgap`].
+    pub(super) stopgap: Option<Definition>,
 }
 
 /// A transaction that leads from a table's last contents to the next ones.
@@ -23,12 +25,19 @@ pub enum Patch {
 impl Desired {
     /// Describes tables that are deleted and recreated by each write. A table without a definition is removed.
     pub fn replacing(tables: impl Fn() -> Vec<Definition> + Send + Sync + 'static) -> Self {
-        Self { tables: Box::new(tables), is_in_place: false }
+        Self { tables: Box::new(tables), is_in_place: false, stopgap: None }
     }
 
     /// Describes tables that keep their named counters, and the elements that packets have added.
     pub fn in_place(tables: impl Fn() -> Vec<Definition> + Send + Sync + 'static) -> Self {
-        Self { tables: Box::new(tables), is_in_place: true }
+        Self { tables: Box::new(tables), is_in_place: true, stopgap: None }
+    }
+
+    /// Adds stricter contents that load quickly. If another program has removed the table or its rules, these come
+    /// first, and apply while the real ones load.
+    #[must_use]
+    pub fn with_stopgap(self, stopgap: Option<Definition>) -> Self {
+        Self { stopgap, ..self }
     }
 
     pub(super) fn tables(&self) -> Vec<Definition> {
@@ -44,6 +53,17 @@ impl Patch {
             old.iter().map(move |chain| format!("{verb} chain {table} {}\n", chain.name))
         });
         removals.collect::<String>() + &Definition::new(table, Vec::new(), new.to_vec()).script()
+    }
+
+    /// Returns the commands that create or refill one set. With `add element`, `nft` would first read all other sets.
+    pub fn set_commands(table: &str, set: &Set) -> String {
+        let Set { name, declaration, elements } = set;
+        let add = format!("add set {table} {name} {{ {declaration};");
+        let emptied = format!("{add} }}\nflush set {table} {name}\n");
+        if elements.is_empty() {
+            return emptied;
+        }
+        format!("{emptied}{add} elements = {{ {} }} }}\n", elements.join(", "))
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -271,6 +271,12 @@ impl Owner {
 
     /// Writes the desired contents, and reads the result.
     fn commit(&self, written: &mut Written, patch: Option<Patch>) -> Result<(), Error> {
+        if let Some(stopgap) = &written.desired.stopgap
+            && matches!(written.damage, Some(Damage::Removed | Damage::Chain(_)))
+        {
+            nft::apply(&(removal(&stopgap.name) + &stopgap.script()))?;
+        }
+
         let before = contents::generation();
         match patch.map(|patch| self.apply_patch(&patch)) {
             Some(Ok(())) => {}
