@@ -5,18 +5,20 @@
 //! kernel leads it to the relay ([`detours`]).
 
 mod detours;
+mod user_chain;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use ipnetwork::IpNetwork;
 use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use portolan_firewall::{Clients, Family, Firewall, Link, Node, Translation};
 use portolan_model::Protocol;
-use portolan_netfilter::{Error, Reader, Reading, UserChain, Watch};
+use portolan_netfilter::{Reader, Reading, UserChain, Watch};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
 use portolan_relay::Relay;
@@ -34,8 +36,7 @@ pub(crate) struct Watcher {
     pub(crate) reader: Reader,
     /// The rules and the node from which the current firewall was made.
     known: Option<(Arc<Reading>, Node)>,
-    user_chain: UserChain,
-    user_chain_error: Option<Error>,
+    user_chain: user_chain::Writer,
     detours: detours::Tables,
 }
 
@@ -45,8 +46,7 @@ impl Watcher {
         Self {
             reader: Reader::start(watch),
             known: None,
-            user_chain: UserChain::default(),
-            user_chain_error: None,
+            user_chain: user_chain::Writer::default(),
             detours: detours::Tables::new(),
         }
     }
@@ -158,19 +158,22 @@ impl Watcher {
                 via_docker_user.insert(port);
             }
         }
-        self.user_chain_error = self.user_chain.install(&via_docker_user, reading).err();
-        if self.user_chain_error.is_none() { via_docker_user } else { BTreeSet::new() }
+        self.user_chain.update(via_docker_user, reading)
     }
 
-    /// Returns true if the last [`Self::enforce`] has failed, and is worth repeating. Waiting for a hanging `iptables`
-    /// again would keep the caller from renewing the fast path's lease.
-    pub(crate) fn needs_retry(&self) -> bool {
-        !matches!(self.user_chain_error, None | Some(Error::Hung(_)))
+    /// Returns the time after which [`Self::enforce`] has to be repeated, because `iptables` is slow or has failed.
+    pub(crate) fn next_attempt(&self) -> Option<Duration> {
+        self.user_chain.next_update()
+    }
+
+    /// Waits for `iptables`, which could otherwise restore a chain after its removal.
+    pub(crate) fn finish(&mut self) {
+        self.user_chain.wait(Duration::MAX);
     }
 
     /// Returns the reasons why some rules are not obeyed.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let user_chain = self.user_chain_error.as_ref().map(|error| {
+        let user_chain = self.user_chain.error().map(|error| {
             format!("cannot apply the rules in DOCKER-USER to packets for the relay: {error}")
         });
         let tables = self.detours.problem.clone();

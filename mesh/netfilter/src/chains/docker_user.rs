@@ -121,18 +121,29 @@ fn lead(iptables: &str, ports: &BTreeSet<Port>, chains: &[String]) -> Result<(),
     run(&format!("{iptables}-restore"), &["--noflush", "-w", "5"], &script)?;
     let jump = |action| run(iptables, &["-w", "5", action, "INPUT", "-j", CHAIN], "");
     // Insert the jump before all rules that accept packets.
-    jump("-C").or_else(|_| jump("-I")).map(drop)
+    if !is_found(jump("-C"))? {
+        jump("-I")?;
+    }
+    Ok(())
 }
 
 fn forget(iptables: &str) -> Result<(), Error> {
     let run = |args: &[&str]| run(iptables, &[&["-w", "5"], args].concat(), "");
     // Another program may have removed the jump, or the chain too.
-    let _missing = run(&["-D", "INPUT", "-j", CHAIN]);
-    if run(&["-S", CHAIN]).is_err() {
+    if !is_found(run(&["-S", CHAIN]))? {
         return Ok(());
     }
+    is_found(run(&["-D", "INPUT", "-j", CHAIN]))?;
     run(&["-F", CHAIN])?;
     run(&["-X", CHAIN]).map(drop)
+}
+
+/// Returns false if `iptables` has not found a rule or a chain. It then exits with 1.
+fn is_found(result: Result<String, Error>) -> Result<bool, Error> {
+    match result {
+        Err(Error::Failed { status, .. }) if status.code() == Some(1) => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 /// Combines consecutive ports.

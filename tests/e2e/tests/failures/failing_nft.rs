@@ -37,6 +37,18 @@ const BROKEN_FOR_A_WHILE: &str = r#"#!/bin/sh
 PATH=${PATH#*:} exec "${0##*/}" "$@"
 "#;
 
+/// Never finishes its first call.
+const HANGS_ONCE: &str = r#"#!/bin/sh
+[ -e "$0.first" ] || { touch "$0.first"; exec sleep 30; }
+PATH=${PATH#*:} exec "${0##*/}" "$@"
+"#;
+
+/// Cannot get the lock to list Portolan's chain.
+const LOCKED: &str = r#"#!/bin/sh
+case "$*" in *"-S PORTOLAN") exit 4 ;; esac
+PATH=${PATH#*:} exec "${0##*/}" "$@"
+"#;
+
 const RESTORE_PROGRAMS: [&str; 2] = ["iptables-nft-restore", "ip6tables-nft-restore"];
 
 /// Starts a node with one task, and waits until it has no problem.
@@ -167,4 +179,33 @@ fn a_healthy_chain_is_not_rewritten_while_the_other_iptables_fails() -> Result<(
         let [healthy, failing] = RESTORE_PROGRAMS.map(last_call);
         Ok((failing? > healthy? + Duration::from_secs(5)).then_some(()))
     })
+}
+
+#[test]
+fn a_hanging_iptables_delays_no_ban_and_is_tried_again() -> Result<()> {
+    let (cluster, _task) = started("iphang", Plane::Relay)?;
+    replace_program(&cluster, RESTORE_PROGRAMS[0], HANGS_ONCE)?;
+    restrict(&cluster)?;
+    let first_call = cluster.file(0, &format!("{}.first", RESTORE_PROGRAMS[0]));
+    wait_until(PATIENCE, "iptables hangs", || Ok(first_call.exists().then_some(())))?;
+
+    cluster.cli(0, &["ban", "192.0.2.1"])?;
+    let status = cluster.json(0, &["status"])?;
+    ensure!(!has_code(&status, "netfilter_failed"), "the ban has waited for the timeout");
+
+    wait_code(&cluster, "netfilter_failed")?;
+    cluster.wait_no_problem(0)?;
+    cluster.answered_by(cluster.node(0).at(8080), Protocol::Tcp, "a1")
+}
+
+#[test]
+fn a_chain_that_cannot_be_listed_does_not_count_as_removed() -> Result<()> {
+    let (cluster, _task) = started("iplock", Plane::Relay)?;
+    restrict(&cluster)?;
+    wait_until(PATIENCE, "the chain exists", || {
+        cluster.node(0).run("iptables-nft -C INPUT -j PORTOLAN".split(' ')).map(Some)
+    })?;
+    replace_program(&cluster, "iptables-nft", LOCKED)?;
+    ensure!(!cluster.try_cli(0, &["leave", "--clean"])?.status.success());
+    Ok(())
 }

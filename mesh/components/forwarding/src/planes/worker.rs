@@ -33,9 +33,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Checks and sweeps that are due within this time happen together, so that an idle agent wakes up less often.
 const COALESCING_WINDOW: Duration = Duration::from_millis(250);
-/// The wait after `iptables` has failed. While another program holds its lock, an attempt blocks the planes for 5 s
-/// per IP version.
-const USER_CHAIN_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The work that the frontends need. Each kind includes the ones before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -205,6 +202,7 @@ impl Worker {
             }
             // The agent may remove all rules now, and another pass would restore them.
             if let Some(answer) = pass.last {
+                self.firewall.finish();
                 answer();
                 while inbox.wait(CHECK_INTERVAL) {
                     inbox.take();
@@ -310,8 +308,7 @@ impl Worker {
         self.cut_off_relayed();
         let has_filter = self.firewall.lead_to(self.planes.relay(), self.node_network().as_ref());
         self.planes.relay_mut().free_ports(has_filter);
-        let for_chain = self.firewall.needs_retry().then_some(USER_CHAIN_RETRY_DELAY);
-        let retry_after = retry_after.into_iter().chain(for_chain).min();
+        let retry_after = retry_after.into_iter().chain(self.firewall.next_attempt()).min();
         self.deadlines.retry = retry_after.map(|wait| Instant::now() + wait);
     }
 
