@@ -19,6 +19,9 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of the check that nobody has deleted a file.
 pub const PRESENCE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The least number of bytes by which a file of [`reserving_writer`] can grow on a full disk.
+const RESERVE: usize = 16 << 10;
+
 /// The result of reading a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stored<T> {
@@ -49,12 +52,31 @@ pub fn writer<T: Clone + Serialize>(
     paths: Vec<PathBuf>,
     initial: T,
 ) -> (watch::Sender<T>, impl Future<Output = ()>) {
+    start(paths, initial, write, watch::Sender::default())
+}
+
+/// Like [`writer`], for files that have to change even on a full disk. `failure` gets the reason while they cannot. Each
+/// needs a second copy, because a crash may then leave it half written.
+pub fn reserving_writer<T: Clone + Serialize>(
+    paths: Vec<PathBuf>,
+    initial: T,
+    failure: watch::Sender<Option<String>>,
+) -> (watch::Sender<T>, impl Future<Output = ()>) {
+    start(paths, initial, write_with_reserve, failure)
+}
+
+fn start<T: Clone + Serialize>(
+    paths: Vec<PathBuf>,
+    initial: T,
+    write: fn(&Path, &T) -> io::Result<()>,
+    failure: watch::Sender<Option<String>>,
+) -> (watch::Sender<T>, impl Future<Output = ()>) {
     let (sender, values) = watch::channel(initial);
-    let mut writer = Writer { paths, values, has_failed: false };
+    let mut writer = Writer { paths, values, write, failure };
     let work = async move {
         let mut has_written = false;
         loop {
-            if !writer.has_failed {
+            if writer.failure.borrow().is_none() {
                 match timeout(PRESENCE_INTERVAL, writer.values.changed()).await {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => return,
@@ -103,7 +125,8 @@ impl<T> Stored<T> {
 struct Writer<T: Clone + Serialize> {
     paths: Vec<PathBuf>,
     values: watch::Receiver<T>,
-    has_failed: bool,
+    write: fn(&Path, &T) -> io::Result<()>,
+    failure: watch::Sender<Option<String>>,
 }
 
 impl<T: Clone + Serialize> Writer<T> {
@@ -113,13 +136,13 @@ impl<T: Clone + Serialize> Writer<T> {
 
     fn flush(&mut self) {
         let value = self.values.borrow_and_update().clone();
-        let written = self.paths.iter().try_for_each(|path| write(path, &value));
-        if !self.has_failed
+        let written = self.paths.iter().try_for_each(|path| (self.write)(path, &value));
+        if self.failure.borrow().is_none()
             && let Err(error) = &written
         {
             tracing::warn!(%error, paths = ?self.paths, "cannot write a cache file; retrying");
         }
-        self.has_failed = written.is_err();
+        crate::publish(&self.failure, written.err().map(|error| error.to_string()));
     }
 }
 
@@ -153,9 +176,29 @@ pub fn remove(path: &Path) -> Result<(), String> {
 
 /// Replaces a file, and waits for the disk.
 pub fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    replace(path, &serde_json::to_vec(value)?)
+}
+
+/// Replaces a file, and pads it with spaces. If the disk has no room for a new file, this overwrites the old one.
+fn write_with_reserve(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    let mut bytes = serde_json::to_vec(value)?;
+    let needed = bytes.len();
+    bytes.resize(needed + RESERVE, b' ');
+    let Err(error) = replace(path, &bytes) else { return Ok(()) };
+
+    let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    let room = fs::metadata(path).ok().and_then(|old| usize::try_from(old.len()).ok());
+    let Some(room) = room.filter(|room| is_full && *room >= needed) else { return Err(error) };
+    bytes.resize(room, b' ');
+    let mut file = File::options().write(true).open(path)?;
+    file.write_all(&bytes)?;
+    file.sync_data()
+}
+
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
+    file.write_all(bytes)?;
     file.sync_data()?;
     fs::rename(new, path)?;
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())

@@ -39,7 +39,12 @@ const LAPSE_WARNING_PERIOD: Duration = Duration::from_hours(1);
 
 /// The handle to this component.
 #[derive(Debug, Clone)]
-pub struct Boot(watch::Receiver<Vec<Problem>>);
+pub struct Boot {
+    problems: watch::Receiver<Vec<Problem>>,
+    stored: watch::Receiver<StoredFilter>,
+    /// The reason why that is not on the disk.
+    failure: watch::Receiver<Option<String>>,
+}
 
 impl Boot {
     /// Adds the component's tasks. `boot` changes when the machine boots.
@@ -52,8 +57,10 @@ impl Boot {
     ) -> Self {
         let state_dir = &inputs.config.state_dir;
         let inherited = StoredFilter::read(state_dir).value().cloned().unwrap_or_default();
-        let (file, writer) =
-            cache::writer(StoredFilter::paths(state_dir).into(), inherited.clone());
+        let (failed, failure) = watch::channel(None);
+        let paths = StoredFilter::paths(state_dir).into();
+        let (file, writer) = cache::reserving_writer(paths, inherited.clone(), failed);
+        let stored = file.subscribe();
         // The last ban may have expired while the node was down.
         let ban_tables = clients.tables().borrow().clone();
         let has_lapsed = entrances
@@ -73,12 +80,19 @@ impl Boot {
         tasks.add_endless(TASK, writer);
         tasks.add_endless(TASK, store(entrances.closed.clone(), clients.tables(), boot, file));
         tasks.add_endless(TASK, checker.run(inherited));
-        Self(receiver)
+        Self { problems: receiver, stored, failure }
     }
 
     /// Returns the reasons why the node's ports or its firewall may be open after a boot.
     pub fn problems(&self) -> Vec<Problem> {
-        self.0.borrow().clone()
+        let failure = self.failure.borrow().clone().filter(|_| self.stored.borrow().restricts());
+        let unsaved = failure.map(|reason| {
+            let observed = format!(
+                "cannot save the restrictions, so after a boot Docker's ports may be open until the agent runs: {reason}"
+            );
+            Problem::new(Code::StateNotSaved, BOOT_UNIT, observed)
+        });
+        self.problems.borrow().iter().cloned().chain(unsaved).collect()
     }
 }
 
