@@ -30,7 +30,7 @@ use crate::{
     dns_clients, fallback_names, http,
     readiness::readiness,
     recorder,
-    reload::{self, Inheritance},
+    reload::{self, Inheritance, UnsavedRestrictions},
     runner::{self, Runner, Wires, state_dir::StateDir},
     shared::Shared,
     sources::{self, docker, gossip::GossipThread, join, machine},
@@ -62,16 +62,18 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     let hang_up = signal(SignalKind::hangup())?;
     reload::unblock();
     // The relay comes first, because inherited connections wait for it.
-    let load_bans = || SavedBans::load(&config.state_dir, machine::boot());
+    let mut unsaved = inheritance.restrictions;
+    let load_bans = |unsaved| SavedBans::load(&config.state_dir, machine::boot(), unsaved);
     let mut bans = None;
-    let (relay, port_limit) =
-        start::relay(&config, inheritance.relay, || Arc::clone(&bans.insert(load_bans()).list));
+    let (relay, port_limit) = start::relay(&config, inheritance.relay, || {
+        Arc::clone(&bans.insert(load_bans(unsaved.bans.take())).list)
+    });
     address::appears(config.advertise).await;
     if start::is_of_earlier_swarm(&config).await {
         tracing::info!(
             "this node has left its Swarm since the previous agent ran; starting without that agent's state"
         );
-        bans = None;
+        (bans, unsaved) = (None, UnsavedRestrictions::default());
         let config = Arc::clone(&config);
         for error in tokio::task::spawn_blocking(move || clean::node(&config))
             .await?
@@ -130,10 +132,11 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
     let inputs = Inputs { config: Arc::clone(&config), snapshots, members: gossip.view(), docker };
     let ended_tasks = sources::add(&inputs, &gossip, docker_watcher, &mut tasks);
     let verdicts = node.state().verdicts.clone();
-    let bans = bans.unwrap_or_else(load_bans);
+    let bans = bans.unwrap_or_else(|| load_bans(unsaved.bans));
     let early = Early {
         boot: machine::boot(),
         bans,
+        unsaved_lists: unsaved.allow_lists,
         verdicts,
         identities,
         calls,
@@ -142,6 +145,8 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
         floating,
     };
     let components = Components::new(&inputs, &gossip, early, &mut tasks);
+    let unsaved_bans = components.clients.unsaved(machine::boot());
+    let unsaved_lists = components.allow_lists.unsaved();
 
     let (commands, command_inbox) = mpsc::channel(64);
     let wires = Wires::new(&inputs, &components, command_inbox, ended_tasks, snapshot_sender);
@@ -218,6 +223,10 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
             http: Some(listeners.1),
             dns: dns_sockets.try_recv().unwrap_or_default(),
             state: disk.unsaved().and_then(|state| serde_json::to_value(state).ok()),
+            restrictions: UnsavedRestrictions {
+                bans: unsaved_bans(),
+                allow_lists: unsaved_lists(),
+            },
         }))));
     }
     // The planes' thread has ended, so nothing renews the lease. A restart of Docker keeps it, because Swarm's mesh stops too.

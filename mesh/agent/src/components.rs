@@ -77,6 +77,7 @@ pub(crate) struct Early {
     /// A number that changes when the machine boots.
     pub boot: Option<u32>,
     pub bans: SavedBans,
+    pub unsaved_lists: Option<allow_lists::UnsavedAllowLists>,
     pub verdicts: Verdicts,
 }
 
@@ -112,14 +113,25 @@ pub(crate) struct Readings {
 impl Components {
     /// Creates the components, and adds their tasks.
     pub(crate) fn new(inputs: &Inputs, gossip: &Gossip, early: Early, tasks: &mut Tasks) -> Self {
-        let Early { identities, calls, overlay, plane, floating, boot, bans, verdicts } = early;
+        let Early {
+            identities,
+            calls,
+            overlay,
+            plane,
+            floating,
+            boot,
+            bans,
+            unsaved_lists,
+            verdicts,
+        } = early;
         let peers = Peers::new(gossip.clone(), inputs.snapshots.clone());
         let docker = inputs.docker.clone();
         let task = Arc::clone(&identities).follow(gossip.clone(), calls, docker, tasks.ends());
         tasks.add("the identities", task);
         let sandboxes = Sandboxes::new(inputs, tasks);
         let forwarding = Forwarding::new(inputs, overlay, plane, &sandboxes, tasks);
-        let allow_lists = NamedLists::new(inputs, &peers, &sandboxes, &forwarding, tasks);
+        let allow_lists =
+            NamedLists::new(inputs, &peers, &sandboxes, &forwarding, unsaved_lists, tasks);
         let entrances = Entrances::new(inputs, &sandboxes, &forwarding, &allow_lists, boot, tasks);
         let clients = Clients::new(inputs, &peers, &forwarding, &entrances, bans, tasks);
         let probes = Probes::new(inputs, gossip, &sandboxes, &forwarding, tasks);

@@ -15,8 +15,8 @@ use std::{
 
 use nix::sys::signal::{SigSet, Signal};
 
-pub(crate) use inheritance::Inheritance;
 use inheritance::VARIABLE;
+pub(crate) use inheritance::{Inheritance, UnsavedRestrictions};
 
 /// The line by which a program says that it reads this version's [`Inheritance`]. A later format gets another line, and
 /// its programs print both.

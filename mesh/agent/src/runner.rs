@@ -6,6 +6,7 @@ mod command;
 mod first_contact;
 mod gossip_records;
 mod members;
+mod reunion;
 mod saver;
 pub(super) mod state_dir;
 mod wires;
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
 use portolan_api::{Apply, Code, Problem, Subject, TaskLocator};
 use portolan_docker::{EngineState, EngineView};
-use portolan_gossip::{Gossip, View};
+use portolan_gossip::{Gossip, MemberState, View};
 use portolan_model::{NodeId, Record, ServiceId, TaskId, with_causes};
 use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
 use portolan_plane::{FrontendAddress, PlaneKind, Server};
@@ -30,6 +31,7 @@ use attachments::Attachments;
 use command::Refusal;
 use first_contact::FirstContact;
 use gossip_records::GossipRecords;
+use reunion::Reunion;
 use saver::Saver;
 use state_dir::StateDir;
 
@@ -74,6 +76,7 @@ pub(super) struct Runner {
     health: HealthChecks,
     attachments: Attachments,
     first_contact: FirstContact,
+    reunion: Reunion,
     /// The users that wait until a task is attached or fails.
     waiting: BTreeMap<TaskId, Reply<TaskId>>,
     /// The confirmations of changes. They are sent once the saver has the changes.
@@ -117,6 +120,7 @@ impl Runner {
             health: HealthChecks::default(),
             attachments: Attachments::default(),
             first_contact: FirstContact::default(),
+            reunion: Reunion::default(),
             answers: Vec::new(),
             waiting: BTreeMap::new(),
             notices: Vec::new(),
@@ -228,6 +232,7 @@ impl Runner {
     }
 
     fn next_update(&self, rest: Duration) -> Instant {
+        let rest = if self.reunion.is_waiting() { reunion::POLL_INTERVAL } else { rest };
         let deadline = self.node.next_deadline_ms();
         let left = deadline.map(|at| Duration::from_millis(at.saturating_sub(base::now_ms())));
         Instant::now() + left.map_or(rest, |left| left.min(rest))
@@ -325,6 +330,9 @@ impl Runner {
         if self.wires.bans.delays(view) {
             return;
         }
+        let alive = view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
+        let alive = alive.map(|(id, _)| *id).filter(|id| *id != view.me);
+        self.reunion.set_alive(alive.collect(), Instant::now());
         if view.synced {
             self.node.set_synced(base::now_ms());
         }
@@ -402,10 +410,16 @@ impl Runner {
 
     fn publish(&mut self) {
         let snapshot = self.node.snapshot();
-        if !Arc::ptr_eq(&self.wires.snapshots.borrow(), snapshot) {
-            let before = self.wires.snapshots.send_replace(Arc::clone(snapshot));
+        let is_new = !Arc::ptr_eq(&self.wires.snapshots.borrow(), snapshot);
+        let before = is_new.then(|| self.wires.snapshots.send_replace(Arc::clone(snapshot)));
+        if is_new {
             self.overlay.reconcile(Arc::clone(snapshot));
+        }
+        let may_lag = || self.wires.clients.may_lag() || self.wires.allow_lists.may_lag();
+        if self.reunion.passes(snapshot, Instant::now(), may_lag) {
             self.plane.reconcile(Arc::clone(snapshot));
+        }
+        if let Some(before) = before {
             self.abort_lost(&before);
         }
         if !self.node.is_synced() {

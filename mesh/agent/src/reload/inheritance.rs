@@ -30,8 +30,17 @@ pub(crate) struct Inheritance {
     pub(crate) dns: Vec<OwnedFd>,
     /// The node's state if the disk has refused it.
     pub(crate) state: Option<serde_json::Value>,
+    /// The same for its restrictions.
+    pub(crate) restrictions: UnsavedRestrictions,
     /// True if the last agent was ready. What it has left serves until this one is.
     pub(crate) was_ready: bool,
+}
+
+/// The restrictions that the disk has refused.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct UnsavedRestrictions {
+    pub(crate) bans: Option<clients::UnsavedBans>,
+    pub(crate) allow_lists: Option<allow_lists::UnsavedAllowLists>,
 }
 
 /// An [`Inheritance`] whose sockets are places in the list of descriptors.
@@ -42,6 +51,8 @@ struct Manifest {
     admin: Option<usize>,
     dns: Vec<usize>,
     state: Option<serde_json::Value>,
+    #[serde(default)]
+    restrictions: UnsavedRestrictions,
     was_ready: bool,
 }
 
@@ -57,6 +68,7 @@ impl Inheritance {
             admin,
             dns: self.dns.into_iter().map(put).collect(),
             state: self.state,
+            restrictions: self.restrictions,
             was_ready: self.was_ready,
         };
         let mut file = BufWriter::new(File::from(memfd_create(FILE_NAME, MemfdFlags::CLOEXEC)?));
@@ -93,13 +105,21 @@ impl Inheritance {
         let mut luggage = Luggage { sockets: descriptors.collect(), bytes: Vec::new() };
         line.clear();
         file.read_line(&mut line)?;
-        let Manifest { relay: parked, http, admin, dns, state, was_ready } =
+        let Manifest { relay: parked, http, admin, dns, state, restrictions, was_ready } =
             serde_json::from_str(&line)?;
         file.read_to_end(&mut luggage.bytes)?;
         let mut take = |place| luggage.take(place).map(OwnedFd::from);
         let (http, admin) = (http.and_then(&mut take), admin.and_then(&mut take));
         let dns = dns.into_iter().filter_map(take).collect();
-        Ok(Self { relay: Handover { parked, luggage }, http, admin, dns, state, was_ready })
+        Ok(Self {
+            relay: Handover { parked, luggage },
+            http,
+            admin,
+            dns,
+            state,
+            restrictions,
+            was_ready,
+        })
     }
 }
 

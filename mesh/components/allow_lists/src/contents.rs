@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use base::cache::PRESENCE_INTERVAL;
 use list_content::Content;
 use peers::Request;
 use serde::{Deserialize, Serialize};
@@ -59,7 +60,7 @@ impl NamedLists {
             let state = changes.borrow_and_update().clone();
             let result = block_in_place(|| store.write(&state));
 
-            let wait = if result.is_ok() { Duration::MAX } else { RETRY_DELAY };
+            let wait = if result.is_ok() { PRESENCE_INTERVAL } else { RETRY_DELAY };
             self.progress.send_modify(|progress| progress.saved = Some((state.revision, result)));
             drop(state);
             drop(timeout(wait, changes.changed()).await);

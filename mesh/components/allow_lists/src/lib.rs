@@ -35,6 +35,7 @@ use store::{State, Store};
 pub use contents::AllowListPageRequest;
 pub use exchange::AllowListsRequest;
 pub use portolan_plane::AllowLists;
+pub use store::UnsavedAllowLists;
 pub use sync::DIGEST_KEY;
 pub use users::AllowListUsersRequest;
 
@@ -56,15 +57,17 @@ pub struct NamedLists {
 }
 
 impl NamedLists {
-    /// Reads the stored lists, and adds the component's tasks.
+    /// Reads the stored lists, and adds the component's tasks. Lists that the last agent left `unsaved` replace them.
     pub fn new(
         inputs: &Inputs,
         peers: &Peers,
         sandboxes: &Sandboxes,
         forwarding: &Forwarding,
+        unsaved: Option<UnsavedAllowLists>,
         tasks: &mut Tasks,
     ) -> Self {
         let (store, state, errors) = Store::open(&inputs.config.state_dir);
+        let state = unsaved.map_or(state, UnsavedAllowLists::into_state);
         for error in &errors {
             tracing::warn!("{error}");
         }
@@ -103,6 +106,23 @@ impl NamedLists {
     /// Returns the value that the node has to publish under [`DIGEST_KEY`], unless it is empty.
     pub fn digest(&self) -> watch::Receiver<String> {
         self.digest.subscribe()
+    }
+
+    /// Returns a function that returns the lists unless the disk has them. It works after the tasks have ended.
+    pub fn unsaved(&self) -> impl FnOnce() -> Option<UnsavedAllowLists> + use<> {
+        let (state, progress) = (self.state.subscribe(), self.progress.subscribe());
+        move || {
+            let state = state.borrow().clone();
+            let is_saved = progress.borrow().saved == Some((state.revision, Ok(())));
+            (!is_saved).then(|| UnsavedAllowLists::of(&state))
+        }
+    }
+
+    /// Returns true if a member may have later lists than the planes of this node.
+    pub fn may_lag(&self) -> bool {
+        let state = self.state();
+        let differing = self.differing_members(&state.index.digest());
+        state.lacking().next().is_some() || differing.iter().any(|(.., digest)| !digest.is_empty())
     }
 
     /// Returns the narrowest entry of a list that contains a client.

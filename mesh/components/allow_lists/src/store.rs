@@ -37,6 +37,14 @@ struct StoredAllowLists {
     held: BTreeMap<String, String>,
 }
 
+/// The lists that the disk has refused, which a reload hands to the next agent.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct UnsavedAllowLists {
+    versions: AllowListIndex,
+    /// The texts of [`State::held`].
+    held: BTreeMap<String, String>,
+}
+
 /// Writes the states of one agent.
 pub(crate) struct Store {
     state_dir: PathBuf,
@@ -89,6 +97,21 @@ impl State {
     }
 }
 
+impl UnsavedAllowLists {
+    pub(crate) fn of(state: &State) -> Self {
+        let held = state.held.iter().map(|(name, list)| (name.clone(), list.text().to_owned()));
+        Self { versions: state.index.clone(), held: held.collect() }
+    }
+
+    /// A text that cannot be read counts as a list that the node lacks.
+    pub(crate) fn into_state(self) -> State {
+        let held = self.held.into_iter();
+        let held =
+            held.filter_map(|(name, text)| Some((name, Arc::new(Content::parse(text).ok()?))));
+        State { index: self.versions, held: held.collect(), revision: 0 }
+    }
+}
+
 impl Store {
     /// Reads the files. Leaves out each list that cannot be read, and returns the errors.
     pub(crate) fn open(state_dir: &Path) -> (Self, State, Vec<String>) {
@@ -120,10 +143,14 @@ impl Store {
         (Self { state_dir: state_dir.to_owned(), written: Some(written), intact }, state, errors)
     }
 
-    /// Writes a state if it has changed, and waits for the disk.
+    /// Writes a state if it has changed or lacks a file, and waits for the disk.
     pub(crate) fn write(&mut self, state: &State) -> Result<(), String> {
         let stored = state.stored();
-        if self.written.as_ref() == Some(&stored) {
+        let dir = self.state_dir.join(DIR);
+        self.intact.retain(|hash| files::exists(&dir, hash));
+        let is_present = stored.held.values().all(|hash| self.intact.contains(hash))
+            && (state.index.is_empty() || self.state_dir.join(FILE).exists());
+        if self.written.as_ref() == Some(&stored) && is_present {
             return Ok(());
         }
 

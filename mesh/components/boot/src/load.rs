@@ -84,7 +84,7 @@ fn load_tables(
     let tables = [Some(&closed), Some(&whole).filter(|whole| **whole != closed)];
     tables.into_iter().flatten().filter_map(AllowTable::definition).for_each(&mut replace);
     // Long block lists take seconds to read and to load, so they come last.
-    let bans = SavedBans::load(state_dir, boot);
+    let bans = SavedBans::load(state_dir, boot, None);
     bans.tables(&parse_chains(&stored.ban_chains)).for_each(replace);
 
     errors.extend(unreadable_lists);

@@ -23,6 +23,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 mod top;
+mod unsaved;
 mod witnesses;
 
 use std::{
@@ -55,6 +56,7 @@ pub use report::{METRICS, Status};
 pub use start::{CatchUp, SavedBans};
 pub use sync::DIGEST_KEY;
 pub use top::TopRequest;
+pub use unsaved::UnsavedBans;
 
 /// The name of the component's tasks.
 pub const TASK: &str = "the bans";

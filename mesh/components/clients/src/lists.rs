@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, io, path::Path, sync::Arc, time::Duration};
 
+use base::cache;
 use list_content::{Content, files};
 use peers::Request;
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,8 @@ pub(crate) struct Contents {
     pub revision: u64,
     /// The new versions that commands on this node have brought. This changes only while the ledger is locked.
     pub offered: BTreeMap<String, Arc<Content>>,
+    /// True if the last agent handed over lists that the disk had refused.
+    pub were_unsaved: bool,
 }
 
 /// Asks for a part of a list's text.
@@ -80,6 +83,10 @@ impl Clients {
             held.iter().map(|(name, it)| (name.clone(), it.hash.clone())).collect()
         };
         let mut saved = hashes(&self.contents.borrow().held);
+        if self.contents.borrow().were_unsaved {
+            saved.clear();
+        }
+        let dir = self.inputs.config.state_dir.join(DIR);
         let mut is_tidy = false;
         loop {
             let ledger = changes.borrow_and_update().clone();
@@ -96,6 +103,7 @@ impl Clients {
             self.hold(held.clone(), ledger.revision);
 
             let mut unsaved = None;
+            block_in_place(|| saved.retain(|name, _| files::exists(&dir, name)));
             if !is_tidy || saved != hashes(&held) {
                 let state_dir = &self.inputs.config.state_dir;
                 unsaved = block_in_place(|| save(state_dir, &held, &mut saved)).err();
@@ -107,8 +115,12 @@ impl Clients {
                 it.lists_fetched.advance(Progress { revision, failure: missing });
                 it.lists_saved.advance(Progress { revision, failure: unsaved });
             });
-            let wait = if has_failed { RETRY_DELAY } else { Duration::MAX };
-            drop(timeout(wait, changes.changed()).await);
+            let wait = if has_failed { RETRY_DELAY } else { cache::PRESENCE_INTERVAL };
+            while timeout(wait, changes.changed()).await.is_err()
+                && !has_failed
+                && block_in_place(|| saved.keys().all(|name| files::exists(&dir, name)))
+            {
+            }
         }
     }
 

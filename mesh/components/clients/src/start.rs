@@ -16,7 +16,7 @@ use portolan_plane::BanList;
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    Clients, DIGEST_KEY, Digest,
+    Clients, DIGEST_KEY, Digest, UnsavedBans,
     enforce::Compiler,
     exempt::Spared,
     filter::{Banned, Filter},
@@ -53,8 +53,8 @@ pub struct SavedBans {
 pub struct CatchUp(pub(crate) watch::Receiver<bool>);
 
 impl SavedBans {
-    /// Reads the files. `boot` changes when the machine boots.
-    pub fn load(state_dir: &Path, boot: Option<u32>) -> Self {
+    /// Reads the files. `boot` changes when the machine boots. Adds the bans that the last agent left `unsaved`.
+    pub fn load(state_dir: &Path, boot: Option<u32>, unsaved: Option<UnsavedBans>) -> Self {
         // The keys of this hasher are random.
         let mut ledger = Ledger::new(RandomState::new().hash_one(base::now_ms()));
         let filter = StoredFilter::read(state_dir).value().cloned();
@@ -65,12 +65,20 @@ impl SavedBans {
             format!("{} has no bans.json, so this node's bans may be missing", state_dir.display())
         };
 
-        let (state, lost) = match store::load(state_dir, &mut ledger, store::Clocks::read(boot)) {
+        let now = store::Clocks::read(boot);
+        let (mut state, mut lost) = match store::load(state_dir, &mut ledger, now) {
             Ok(true) => (LedgerState::Remembered, None),
             Ok(false) => (LedgerState::Lost, had_bans.then(missing)),
             Err(reason) => (LedgerState::Lost, Some(reason)),
         };
-        let contents = Contents::load(state_dir, &ledger);
+        let contents = if let Some(mut unsaved) = unsaved {
+            // The last agent knew more than the disk does.
+            lost = unsaved.lost.take();
+            state = if lost.is_some() { LedgerState::Lost } else { LedgerState::Remembered };
+            unsaved.add_to(&mut ledger, now)
+        } else {
+            Contents::load(state_dir, &ledger)
+        };
         let mut compiler = Compiler::default();
         let list =
             compiler.compile(&ledger, &contents, Spared::stored(&ledger)).unwrap_or_default();
@@ -127,6 +135,13 @@ impl CatchUp {
 }
 
 impl Clients {
+    /// Returns true if a member may have later bans or block lists than the planes of this node.
+    pub fn may_lag(&self) -> bool {
+        let (view, own) = (self.inputs.view(), *self.digest.borrow());
+        let revision = self.ledger.borrow().revision;
+        with_bans(&view).any(|(_, theirs)| theirs != own) || self.in_planes.borrow().sent < revision
+    }
+
     /// Waits for the first contact with other members, and takes their bans.
     pub(crate) async fn catch_up(mut self, stored_revision: u64) {
         let is_new = self.digest.borrow().is_empty();

@@ -40,8 +40,8 @@ pub(crate) struct Clocks {
 }
 
 /// The whole copy, or a line of the journal.
-#[derive(Default, Serialize, Deserialize)]
-struct StoredBans {
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct StoredBans {
     saved: Clocks,
     /// These three are a [`Delta`].
     entries: Vec<BanEntry>,
@@ -131,7 +131,7 @@ impl Store {
 
     /// Writes the whole copy, and empties the journal. Returns the room for the journal.
     fn replace(&self, ledger: &Ledger, now: Clocks) -> io::Result<u64> {
-        let all = StoredBans::of(ledger, ledger.select(|_| true, now.monotonic_ms), now);
+        let all = StoredBans::whole(ledger, now);
         for (whole, journal) in [(FILE, JOURNAL), (FILE_COPY, JOURNAL_COPY)] {
             cache::write(&self.dir.join(whole), &all)?;
             File::create(self.dir.join(journal))?.sync_all()?;
@@ -142,13 +142,17 @@ impl Store {
 }
 
 impl StoredBans {
+    pub(crate) fn whole(ledger: &Ledger, now: Clocks) -> Self {
+        Self::of(ledger, ledger.select(|_| true, now.monotonic_ms), now)
+    }
+
     fn of(ledger: &Ledger, delta: Delta, saved: Clocks) -> Self {
         let Delta { entries, settings, ended } = delta;
         let OwnRanges { exempt, networks } = OwnRanges::clone(&ledger.own);
         Self { saved, entries, settings, ended, exempt, networks }
     }
 
-    fn add_to(mut self, ledger: &mut Ledger, now: Clocks) {
+    pub(crate) fn add_to(mut self, ledger: &mut Ledger, now: Clocks) {
         let is_same_boot = now.boot.is_some() && now.boot == self.saved.boot;
         let exact = now.monotonic_ms.checked_sub(self.saved.monotonic_ms).filter(|_| is_same_boot);
         let passed = exact.unwrap_or(now.unix_ms.saturating_sub(self.saved.unix_ms));

@@ -17,6 +17,11 @@ pub fn read(dir: &Path, key: &str) -> io::Result<Content> {
     Content::parse(text.ok_or(io::ErrorKind::NotFound)?).map_err(io::Error::other)
 }
 
+/// Returns true if a content's file exists.
+pub fn exists(dir: &Path, key: &str) -> bool {
+    path(dir, key).is_ok_and(|path| path.exists())
+}
+
 /// Writes a content, and waits for the disk.
 pub fn write(dir: &Path, key: &str, content: &Content) -> io::Result<()> {
     fs::create_dir_all(dir)?;

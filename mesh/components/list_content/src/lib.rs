@@ -52,7 +52,13 @@ impl Content {
         ranges.filter(|range| range.contains(client)).max_by_key(IpNetwork::prefix)
     }
 
-    fn parse(text: String) -> Result<Self, ipnetwork::IpNetworkError> {
+    /// Returns the text, from which [`Self::parse`] restores the content.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Reads a text with one range on each line.
+    pub fn parse(text: String) -> Result<Self, ipnetwork::IpNetworkError> {
         let addresses = text.lines().map(str::parse::<IpNetwork>).collect::<Result<_, _>>()?;
         Ok(Self { hash: hash(&text), addresses: Arc::new(addresses), text })
     }

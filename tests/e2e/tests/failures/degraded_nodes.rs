@@ -49,10 +49,10 @@ fn problems(status: &Value) -> Vec<&str> {
 }
 
 /// A small file system in memory. Drop unmounts it.
-struct SmallDisk(PathBuf);
+pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn mount(at: &Path) -> Result<Self> {
+    pub(crate) fn mount(at: &Path) -> Result<Self> {
         fs::create_dir_all(at)?;
         let disk = Self(at.to_owned());
         let mut mount = Command::new("mount");
@@ -69,7 +69,7 @@ impl SmallDisk {
     }
 
     /// Fills the file system with a file, and returns its path.
-    fn fill(&self) -> Result<PathBuf> {
+    pub(crate) fn fill(&self) -> Result<PathBuf> {
         let path = self.0.join("ballast");
         let mut file = fs::File::create(&path)?;
         while file.write_all(&[0; 1024]).is_ok() {}

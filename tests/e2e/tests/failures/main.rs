@@ -6,4 +6,5 @@ mod degraded_nodes;
 mod failing_nft;
 mod reloads;
 mod restarts;
+mod restrictions;
 mod silent_nodes;
