@@ -6,7 +6,7 @@ mod command;
 mod first_contact;
 mod gossip_records;
 mod members;
-mod reunion;
+mod rejoin;
 mod saver;
 pub(super) mod state_dir;
 mod wires;
@@ -31,7 +31,7 @@ use attachments::Attachments;
 use command::Refusal;
 use first_contact::FirstContact;
 use gossip_records::GossipRecords;
-use reunion::Reunion;
+use rejoin::RejoinDelay;
 use saver::Saver;
 use state_dir::StateDir;
 
@@ -76,7 +76,7 @@ pub(super) struct Runner {
     health: HealthChecks,
     attachments: Attachments,
     first_contact: FirstContact,
-    reunion: Reunion,
+    rejoin: RejoinDelay,
     /// The users that wait until a task is attached or fails.
     waiting: BTreeMap<TaskId, Reply<TaskId>>,
     /// The confirmations of changes. They are sent once the saver has the changes.
@@ -120,7 +120,7 @@ impl Runner {
             health: HealthChecks::default(),
             attachments: Attachments::default(),
             first_contact: FirstContact::default(),
-            reunion: Reunion::default(),
+            rejoin: RejoinDelay::default(),
             answers: Vec::new(),
             waiting: BTreeMap::new(),
             notices: Vec::new(),
@@ -226,13 +226,16 @@ impl Runner {
                 () = sleep_until(due) => has_news = false,
             }
             self.settle();
+            if !has_news && self.rejoin.is_waiting() {
+                views.mark_changed();
+            }
             rest = if has_news { MIN_IDLE_INTERVAL } else { MAX_IDLE_INTERVAL.min(rest * 2) };
             due = self.next_update(rest);
         }
     }
 
     fn next_update(&self, rest: Duration) -> Instant {
-        let rest = if self.reunion.is_waiting() { reunion::POLL_INTERVAL } else { rest };
+        let rest = if self.rejoin.is_waiting() { rejoin::POLL_INTERVAL } else { rest };
         let deadline = self.node.next_deadline_ms();
         let left = deadline.map(|at| Duration::from_millis(at.saturating_sub(base::now_ms())));
         Instant::now() + left.map_or(rest, |left| left.min(rest))
@@ -332,7 +335,11 @@ impl Runner {
         }
         let alive = view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
         let alive = alive.map(|(id, _)| *id).filter(|id| *id != view.me);
-        self.reunion.set_alive(alive.collect(), Instant::now());
+        self.rejoin.set_alive(alive.collect(), Instant::now());
+        let may_lag = || self.wires.allow_lists.may_lag();
+        if !self.node.is_synced() && self.rejoin.wait(Instant::now(), may_lag) {
+            return;
+        }
         if view.synced {
             self.node.set_synced(base::now_ms());
         }
@@ -415,9 +422,12 @@ impl Runner {
         if is_new {
             self.overlay.reconcile(Arc::clone(snapshot));
         }
-        let may_lag = || self.wires.clients.may_lag() || self.wires.allow_lists.may_lag();
-        if self.reunion.passes(snapshot, Instant::now(), may_lag) {
-            self.plane.reconcile(Arc::clone(snapshot));
+        if is_new || self.rejoin.is_waiting() {
+            let may_lag = || self.wires.clients.may_lag() || self.wires.allow_lists.may_lag();
+            let served = self.rejoin.filter(snapshot, Instant::now(), may_lag);
+            if is_new || !self.rejoin.is_waiting() {
+                self.plane.reconcile(served);
+            }
         }
         if let Some(before) = before {
             self.abort_lost(&before);

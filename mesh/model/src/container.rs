@@ -129,7 +129,8 @@ impl Container {
         }
     }
 
-    /// Returns a copy that fits into a record. Other nodes need its rules only to explain them, so these go first.
+    /// Returns a copy that fits into a record. Other nodes need its `to` only to explain it. Their relays apply its
+    /// `from`, which therefore only gets stricter.
     #[must_use]
     pub fn shortened(&self) -> Self {
         let mut short = self.clone();
@@ -141,8 +142,9 @@ impl Container {
 
         while Record::Container(short.clone()).encode().is_err() {
             let has_dropped = short.first_check.take().is_some()
-                || short.rules.take().is_some()
+                || short.rules.as_mut().and_then(|rules| rules.to.take()).is_some()
                 || short.project_services.pop().is_some()
+                || short.rules.as_mut().and_then(|rules| rules.from.as_mut()?.pop()).is_some()
                 || short.names.len() > 2 && short.names.pop().is_some()
                 || short.addresses.pop().is_some();
             if !has_dropped {

@@ -29,6 +29,10 @@ impl Node {
     pub fn set_sharers<'a>(&mut self, sharers: impl Iterator<Item = (&'a TaskId, &'a Container)>) {
         let restrictions = |(id, namespace): (&TaskId, &Container)| {
             let record = Container {
+                // The relay applies the namespace's `from` for each of its tasks.
+                rules: namespace.rules.clone(),
+                project: namespace.project.clone(),
+                project_services: namespace.project_services.clone(),
                 is_internal: namespace.is_internal,
                 private_ports: namespace.private_ports.clone(),
                 ..Container::new(id.clone())

@@ -10,7 +10,7 @@ use portolan_model::{
 use crate::{Policy, TaskCallers};
 
 /// A `from`, with the project in which its names count.
-type Owner<'a> = (&'a Rules, Option<&'a String>);
+type ScopedRules<'a> = (&'a Rules, Option<&'a String>);
 
 /// Returns true if only some callers may reach some task behind a service's virtual addresses.
 pub(crate) fn has_callers(snapshot: &Snapshot, view: &ServiceView) -> bool {
@@ -30,7 +30,7 @@ pub(crate) fn restrict<'a>(
     view: &'a ServiceView,
     network: &str,
 ) {
-    let callers = |(rules, project): Owner<'_>| {
+    let callers = |(rules, project): ScopedRules<'_>| {
         // In a canary's rules, names mean what they mean for its primary.
         let mut workload = Workload::of_service(&view.service);
         workload.project = workload.project.or_else(|| project.cloned());
@@ -40,7 +40,7 @@ pub(crate) fn restrict<'a>(
     policy.callers = shared.map(callers);
 
     // Replicas have the same rules, which are resolved once.
-    let mut groups: Vec<(Owner<'_>, Vec<TaskId>)> = Vec::new();
+    let mut groups: Vec<(ScopedRules<'_>, Vec<TaskId>)> = Vec::new();
     for task in snapshot.tasks_behind(view) {
         let Some(owner) = of_task(snapshot, task).filter(|owner| Some(*owner) != shared) else {
             continue;
@@ -55,14 +55,14 @@ pub(crate) fn restrict<'a>(
         groups.map(|(owner, tasks)| TaskCallers { tasks, callers: callers(owner) }).collect();
 }
 
-fn of_service(view: &ServiceView) -> Option<Owner<'_>> {
+fn of_service(view: &ServiceView) -> Option<ScopedRules<'_>> {
     let service = &view.service;
     let rules = service.rules.as_ref().filter(|_| !service.networks.is_empty())?;
     is_enforced(rules).then_some((rules, service.stack.as_ref()))
 }
 
 /// The rules in a container's own labels replace those of its service.
-fn of_task<'a>(snapshot: &'a Snapshot, task: &TaskView) -> Option<Owner<'a>> {
+fn of_task<'a>(snapshot: &'a Snapshot, task: &TaskView) -> Option<ScopedRules<'a>> {
     let container = snapshot.containers.get(&(task.task.id.clone(), task.node));
     if let Some(Container { rules: Some(rules), project, .. }) = container.map(AsRef::as_ref) {
         return is_enforced(rules).then_some((rules, project.as_ref()));

@@ -55,8 +55,8 @@ pub fn writer<T: Clone + Serialize>(
     start(paths, initial, write, watch::Sender::default())
 }
 
-/// Like [`writer`], for files that have to change even on a full disk. `failure` gets the reason while they cannot. Each
-/// needs a second copy, because a crash may then leave it half written.
+/// Like [`writer`], for files that have to change even on a full disk. `failure` gets the reason while they cannot. Pass
+/// two paths, because a crash may leave one of the files half written.
 pub fn reserving_writer<T: Clone + Serialize>(
     paths: Vec<PathBuf>,
     initial: T,
@@ -189,6 +189,8 @@ fn write_with_reserve(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let room = fs::metadata(path).ok().and_then(|old| usize::try_from(old.len()).ok());
     let Some(room) = room.filter(|room| is_full && *room >= needed) else { return Err(error) };
+    // The unfinished file has taken the disk's last blocks.
+    drop(fs::remove_file(path.with_extension("new")));
     bytes.resize(room, b' ');
     let mut file = File::options().write(true).open(path)?;
     file.write_all(&bytes)?;

@@ -42,7 +42,7 @@ const LAPSE_WARNING_PERIOD: Duration = Duration::from_hours(1);
 pub struct Boot {
     problems: watch::Receiver<Vec<Problem>>,
     stored: watch::Receiver<StoredFilter>,
-    /// The reason why that is not on the disk.
+    /// The reason why the filter could not be saved.
     failure: watch::Receiver<Option<String>>,
 }
 

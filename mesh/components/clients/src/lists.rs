@@ -29,8 +29,8 @@ pub(crate) struct Contents {
     pub revision: u64,
     /// The new versions that commands on this node have brought. This changes only while the ledger is locked.
     pub offered: BTreeMap<String, Arc<Content>>,
-    /// True if the last agent handed over lists that the disk had refused.
-    pub were_unsaved: bool,
+    /// The hashes of the files at the agent's start, by the names of their lists.
+    pub on_disk: BTreeMap<String, String>,
 }
 
 /// Asks for a part of a list's text.
@@ -53,7 +53,8 @@ impl Contents {
             let content = files::read(&state_dir.join(DIR), name).ok()?;
             Some((name.to_owned(), Arc::new(content)))
         });
-        Self { held: held.collect(), ..Self::default() }
+        let held = held.collect();
+        Self { on_disk: hashes(&held), held, ..Self::default() }
     }
 
     /// Returns true if these are the current entries of all lists in a ledger.
@@ -79,13 +80,7 @@ impl Clients {
     /// Gets and saves the contents of the ledger's lists, and removes the others.
     pub(crate) async fn follow_lists(self) {
         let mut changes = self.ledger.subscribe();
-        let hashes = |held: &BTreeMap<String, Arc<Content>>| -> BTreeMap<String, String> {
-            held.iter().map(|(name, it)| (name.clone(), it.hash.clone())).collect()
-        };
-        let mut saved = hashes(&self.contents.borrow().held);
-        if self.contents.borrow().were_unsaved {
-            saved.clear();
-        }
+        let mut saved = self.contents.borrow().on_disk.clone();
         let dir = self.inputs.config.state_dir.join(DIR);
         let mut is_tidy = false;
         loop {
@@ -154,6 +149,10 @@ impl Clients {
             )
         })
     }
+}
+
+fn hashes(held: &BTreeMap<String, Arc<Content>>) -> BTreeMap<String, String> {
+    held.iter().map(|(name, list)| (name.clone(), list.hash.clone())).collect()
 }
 
 /// Removes the files of all lists.

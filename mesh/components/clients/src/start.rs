@@ -75,7 +75,7 @@ impl SavedBans {
             // The last agent knew more than the disk does.
             lost = unsaved.lost.take();
             state = if lost.is_some() { LedgerState::Lost } else { LedgerState::Remembered };
-            unsaved.add_to(&mut ledger, now)
+            unsaved.add_to(&mut ledger, state_dir, now)
         } else {
             Contents::load(state_dir, &ledger)
         };

@@ -1,6 +1,6 @@
 //! The bans and block lists that the disk has refused, which a reload hands to the next agent.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use list_content::Content;
 use serde::{Deserialize, Serialize};
@@ -45,13 +45,13 @@ impl Clients {
 
 impl UnsavedBans {
     /// Adds the bans to those from the disk, and returns the lists. One that cannot be read is fetched again.
-    pub(crate) fn add_to(self, ledger: &mut Ledger, now: Clocks) -> Contents {
+    pub(crate) fn add_to(self, ledger: &mut Ledger, state_dir: &Path, now: Clocks) -> Contents {
         self.ledger.add_to(ledger, now);
         ledger.expire(now.monotonic_ms);
 
         let lists = self.lists.into_iter();
         let held =
             lists.filter_map(|(name, text)| Some((name, Arc::new(Content::parse(text).ok()?))));
-        Contents { held: held.collect(), were_unsaved: true, ..Contents::default() }
+        Contents { held: held.collect(), ..Contents::load(state_dir, ledger) }
     }
 }

@@ -252,7 +252,9 @@ impl Follower {
         if let Some(closed) = closed.map(Arc::new) {
             // The bans' tables are written in parallel.
             publish(&self.closed, Some(Arc::clone(&closed)));
-            self.filter.apply(AllowTable::new(closed.allow.clone(), &lists));
+            let before = self.status.borrow().clone().unwrap_or_default();
+            let is_switch = list::switches_lists(&before.list, &entrances);
+            self.filter.apply(AllowTable::new(closed.allow.clone(), &lists), is_switch);
             let result = match &self.filter.state {
                 FilterState::Failed(reason) => Err(reason.clone()),
                 FilterState::Current | FilterState::Inherited => Ok(()),

@@ -1,12 +1,16 @@
 //! Derives the entrances of a node. The planes and the engine say which ports exist, and the kernel's rules only confirm who
 //! carries them.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use forwarding::planes::PlanesStatus;
 use portolan_docker::observed::FirewallBackend;
 use portolan_firewall::Family;
-use portolan_model::{PortBinding, Protocol, PublishMode, Service, Snapshot};
+use portolan_model::{PortBinding, Protocol, PublishMode, Service, ServiceView, Snapshot};
 use portolan_plane::{Frontend, FrontendAddress, FrontendStatus, Server};
 use sandboxes::Inventory;
 
@@ -90,6 +94,11 @@ pub(crate) fn entrances(
     let with_ports = views.filter(|it| !it.service.docker_ports.is_empty());
     for view in with_ports.filter(|it| snapshot.declaration(&it.service.id) == Some(it)) {
         add_docker_ports(&mut all, &view.service, planes, may_have_mesh, &frontends, &bound);
+    }
+    if may_have_mesh && planes.is_synced {
+        for view in snapshot.services.values().filter(|view| view.service.is_of_swarm()) {
+            add_pending_ports(&mut all, view, &frontends);
+        }
     }
 
     let balancer = containers.update_balancer(find_balancer(&all, planes), inventory);
@@ -246,6 +255,45 @@ fn add_docker_ports(
             }
         }
     }
+}
+
+/// Adds the ports of a Swarm's service that the planes do not serve yet. Docker may open them first.
+fn add_pending_ports(
+    all: &mut Vec<Entrance>,
+    view: &ServiceView,
+    frontends: &BTreeSet<(Protocol, u16)>,
+) {
+    let of_mesh = view
+        .ports
+        .iter()
+        .filter(|port| port.mode == PublishMode::Ingress && port.address.is_none());
+    let numbers = of_mesh.flat_map(|port| port.pairs().map(|(number, _)| (port.protocol, number)));
+    for (protocol, port) in numbers.filter(|port| !frontends.contains(port)) {
+        let owner = Arc::new(Owner::of(&view.service));
+        all.extend(Family::BOTH.map(|family| Entrance {
+            family,
+            protocol,
+            address: None,
+            port,
+            carrier: Carrier::SwarmMesh,
+            role: Role::Possible,
+            is_frontend: true,
+            owner: Arc::clone(&owner),
+        }));
+    }
+}
+
+/// Returns true if a port that already has an allow list gets another named list.
+pub(crate) fn switches_lists(before: &[Entrance], after: &[Entrance]) -> bool {
+    let restricted = before.iter().filter(|entrance| !entrance.owner.restrictions.allow.is_empty());
+    let known: BTreeMap<_, _> =
+        restricted.map(|it| ((it.protocol, it.port), &it.owner.restrictions.allow_lists)).collect();
+    after.iter().any(|it| {
+        let lists = &it.owner.restrictions.allow_lists;
+        known
+            .get(&(it.protocol, it.port))
+            .is_some_and(|old| lists.iter().any(|name| !old.contains(name)))
+    })
 }
 
 /// Returns the addresses to which Docker now forwards the mesh's ports among `all`.

@@ -94,7 +94,7 @@ impl AllowTable {
         (lists != self.lists).then(|| Self { chains: self.chains.clone(), lists })
     }
 
-    /// Returns the commands that lead here from `old`, or `None` if the table comes or goes.
+    /// Returns the commands that turn `old` into this table, or `None` if the table comes or goes.
     fn commands_from(&self, old: &Self) -> Option<String> {
         if self.chains.is_empty() || old.chains.is_empty() {
             return None;
@@ -147,9 +147,9 @@ impl Filter {
         Self::new().table.remove().map_err(|error| error.to_string())
     }
 
-    /// Writes the table if it has changed. Blocks.
-    pub(crate) fn apply(&mut self, wanted: AllowTable) {
-        let state = match self.write(wanted) {
+    /// Writes the table if it has changed. `is_switch` is true if a restricted port gets another list. Blocks.
+    pub(crate) fn apply(&mut self, wanted: AllowTable, is_switch: bool) {
+        let state = match self.write(wanted, is_switch) {
             Ok(()) => self.table.failure().map_or(FilterState::Current, FilterState::Failed),
             Err(error) => FilterState::Failed(format!(
                 "cannot apply service restrictions to the ports that Docker serves, so they may be open to all clients: {error}"
@@ -173,13 +173,13 @@ impl Filter {
         self.state != FilterState::Current || self.table.failure().is_some()
     }
 
-    /// Writes the rules and the short lists first, so that a new port does not wait for a long list. If `nft` then
-    /// lacks the memory for that list, all other rules still apply.
-    fn write(&mut self, wanted: AllowTable) -> Result<(), Error> {
-        // An earlier agent's long lists are not known, and have to stay until they are replaced.
+    /// Writes the rules and the short lists first, so that a new port does not wait for a long list.
+    fn write(&mut self, wanted: AllowTable, is_switch: bool) -> Result<(), Error> {
+        // Two steps would refuse allowed clients after a switch, and with an earlier agent's lists, which are unknown.
         let is_inherited = self.applied.is_none() && self.table.exists();
         if let Some(first) = wanted.without_long_lists(self.applied.as_deref())
             && !is_inherited
+            && !is_switch
         {
             self.step(first)?;
         }

@@ -402,3 +402,32 @@ fn the_meshs_proxy_is_closed_if_only_the_relay_passes_a_required_address() {
         assert_eq!(script.lines().any(closes_proxy), is_required && has_mesh, "{script}");
     }
 }
+
+#[test]
+fn a_swarms_port_is_restricted_before_the_planes_serve_it() {
+    let mut node = Node::new();
+    node.change_web(|web| {
+        web.spec_version = Service::FIRST_OF_SWARM;
+        web.allow = vec!["192.0.2.0/24".parse().unwrap()];
+    });
+    let planes = PlanesStatus { is_synced: true, has_ipvs: true, ..PlanesStatus::default() };
+    let all =
+        list::entrances(&planes, &node.cx.snapshot, &Inventory::default(), &mut node.containers);
+    let chains = Rules::new(&all, &planes, None).chains("docker0");
+    assert!(chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.contains("8080")));
+}
+
+#[test]
+fn only_a_restricted_port_that_gets_another_list_is_a_switch() {
+    let with = |lists: Option<&[&str]>| {
+        let mut node = Node::new();
+        node.change_web(|web| {
+            web.allow = Vec::from_iter(lists.map(|_| "192.0.2.0/24".parse().unwrap()));
+            web.allow_lists = lists.into_iter().flatten().map(|name| (*name).to_owned()).collect();
+        });
+        node.step().1.list
+    };
+    let choices: [Option<&[&str]>; 4] = [None, Some(&[]), Some(&["old"]), Some(&["new"])];
+    let switches = choices.map(|before| list::switches_lists(&with(before), &with(Some(&["new"]))));
+    assert_eq!(switches, [false, true, true, false]);
+}

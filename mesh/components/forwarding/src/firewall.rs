@@ -166,7 +166,7 @@ impl Watcher {
         self.user_chain.next_update()
     }
 
-    /// Waits for `iptables`, which could otherwise restore a chain after its removal.
+    /// Waits for `iptables`, which could otherwise restore a removed chain, or overwrite that of the next agent.
     pub(crate) fn finish(&mut self) {
         self.user_chain.wait(Duration::MAX);
     }

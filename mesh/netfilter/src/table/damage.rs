@@ -3,7 +3,10 @@
 use std::{collections::HashSet, fmt, io, net::IpAddr};
 
 use super::desired::Desired;
-use crate::netlink::contents::{self, Contents, SAMPLE, TableContents};
+use crate::{
+    Definition,
+    netlink::contents::{self, Contents, SAMPLE, TableContents},
+};
 
 /// The reason why a table may lack its contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,6 +70,14 @@ pub(super) fn against(desired: &Desired, now: &Contents) -> Option<Damage> {
         });
         let chain = chain.map(|chain| Damage::Chain(chain.name.clone()));
         chain.or_else(|| set.map(|set| Damage::Set(set.name.clone())))
+    })
+}
+
+/// Returns true if a table is missing, or has fewer rules in some chain than its definition.
+pub(super) fn lacks_rules(table: &Definition, now: &Contents) -> bool {
+    table.chains.iter().any(|chain| {
+        let found = now.get(&table.name).and_then(|present| present.chains.get(&chain.name));
+        found.is_none_or(|found| found.rules.len() < chain.rules.len())
     })
 }
 

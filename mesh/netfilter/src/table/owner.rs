@@ -272,7 +272,8 @@ impl Owner {
     /// Writes the desired contents, and reads the result.
     fn commit(&self, written: &mut Written, patch: Option<Patch>) -> Result<(), Error> {
         if let Some(stopgap) = &written.desired.stopgap
-            && matches!(written.damage, Some(Damage::Removed | Damage::Chain(_)))
+            && written.damage.as_ref().is_some_and(|damage| *damage != Damage::Unfinished)
+            && self.read().is_ok_and(|(now, _)| damage::lacks_rules(stopgap, &now))
         {
             nft::apply(&(removal(&stopgap.name) + &stopgap.script()))?;
         }

@@ -19,9 +19,9 @@ on_both_planes! {
 }
 
 /// The clients that lose their access, each by another kind of restriction.
-struct Outcasts([Node; 3]);
+struct FormerClients([Node; 3]);
 
-impl Outcasts {
+impl FormerClients {
     /// Creates them, and puts them on the allow list beside the cluster's client.
     fn admitted(cluster: &Cluster) -> Result<Self> {
         let [first, second, third] = ["c2", "c3", "c4"].map(|name| cluster.lab.client(name));
@@ -32,7 +32,7 @@ impl Outcasts {
     }
 
     /// Shuts them out at the first node. The commands may fail to reach a disk or a member.
-    fn expel(&self, cluster: &Cluster) -> Result<()> {
+    fn revoke(&self, cluster: &Cluster) -> Result<()> {
         let [_, banned, listed] = self.0.each_ref().map(|client| client.ipv4().to_string());
         let list = text(&[&cluster.client.ipv4(), &banned, &listed], 0);
         cluster.try_allow(0, "office", &list, &["--force"])?;
@@ -44,7 +44,7 @@ impl Outcasts {
     }
 
     /// Checks that the first node serves only the cluster's client.
-    fn are_out(&self, cluster: &Cluster) -> Result<()> {
+    fn are_refused(&self, cluster: &Cluster) -> Result<()> {
         let port = cluster.node(0).at(8080);
         wait_until(PATIENCE, "the port answers", || cluster.ask(port, Protocol::Tcp).map(Some))?;
         let served = self.0.each_ref().map(|client| cluster.ask_from(client, port, Protocol::Tcp));
@@ -65,15 +65,15 @@ fn a_reload_on_a_full_disk_keeps_all_restrictions_and_their_warnings() -> Result
     let disk = SmallDisk::mount(&cluster.file(0, "state"))?;
     cluster.start_agent(0)?;
     cluster.wait_node_ready(0)?;
-    let outcasts = Outcasts::admitted(&cluster)?;
+    let former = FormerClients::admitted(&cluster)?;
     cluster.apply(0, STACK)?;
     let _task = cluster.whoami("a1", 0, "web")?;
     cluster.wait_served("web", 1)?;
 
     let ballast = disk.fill()?;
-    outcasts.expel(&cluster)?;
+    former.revoke(&cluster)?;
     cluster.reload(0)?;
-    outcasts.are_out(&cluster)?;
+    former.are_refused(&cluster)?;
     cluster.wait_for(0, "both warnings", &["status"], |status| {
         let has = |code| rows(&status["findings"]).any(|finding| finding["code"] == code);
         has("bans_not_saved") && has("allow_lists_not_saved") && !has("restrictions_lost")
@@ -82,14 +82,14 @@ fn a_reload_on_a_full_disk_keeps_all_restrictions_and_their_warnings() -> Result
     fs::remove_file(ballast)?;
     cluster.wait_no_problem(0)?;
     restart(&mut cluster)?;
-    outcasts.are_out(&cluster)
+    former.are_refused(&cluster)
 }
 
 #[test]
 fn the_deleted_files_of_lists_are_written_again() -> Result<()> {
     let (mut cluster, [_task]) = Cluster::with_web("deleted", Options::nodes(1), STACK, [0])?;
-    let outcasts = Outcasts::admitted(&cluster)?;
-    outcasts.expel(&cluster)?;
+    let former = FormerClients::admitted(&cluster)?;
+    former.revoke(&cluster)?;
 
     let state = cluster.file(0, "state");
     let dirs = ["allow-lists", "lists"].map(|name| state.join(name));
@@ -100,20 +100,20 @@ fn the_deleted_files_of_lists_are_written_again() -> Result<()> {
         Ok(is_back.then_some(()))
     })?;
     restart(&mut cluster)?;
-    outcasts.are_out(&cluster)
+    former.are_refused(&cluster)
 }
 
 fn a_returning_node_opens_no_new_port_with_its_old_restrictions(plane: Plane) -> Result<()> {
     for (has_crashed, prefix) in [(false, "parted"), (true, "crashed")] {
         let mut cluster = Cluster::start(prefix, Options::nodes(2).plane(plane))?;
-        let outcasts = Outcasts::admitted(&cluster)?;
+        let former = FormerClients::admitted(&cluster)?;
         if has_crashed {
             cluster.kill_agent(1)?;
         } else {
             cluster.lab.link_down(cluster.node(1))?;
         }
-        cluster.wait_for(0, "n2 is down", &["nodes"], |nodes| nodes[1]["state"] == "down")?;
-        outcasts.expel(&cluster)?;
+        cluster.wait_for(0, "n2 is down", &["nodes"], |nodes| nodes[1]["membership"] == "down")?;
+        former.revoke(&cluster)?;
         cluster.apply(0, STACK)?;
         let _task = cluster.whoami("a1", 0, "web")?;
         cluster.wait_healthy(0, "web", 1)?;
@@ -131,7 +131,7 @@ fn a_returning_node_opens_no_new_port_with_its_old_restrictions(plane: Plane) ->
             false
         };
         let served = thread::scope(|scope| {
-            let clients = outcasts.0.each_ref().map(|client| scope.spawn(|| gets_in(client)));
+            let clients = former.0.each_ref().map(|client| scope.spawn(|| gets_in(client)));
             let mut come_back = || {
                 if has_crashed {
                     cluster.start_agent(1)?;

@@ -14,8 +14,8 @@ use portolan_netfilter::{Error, Reading, UserChain};
 use super::Port;
 
 /// How long the caller waits for a write. A healthy one is then done, and the relay refuses no client of a new port.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// The interval at which a slower one is looked at.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often the caller checks on a slower write.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The wait after a failure. Even a failed write may change the ruleset, which must not start the next one.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -23,11 +23,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The chain, and the state of its last write.
 #[derive(Default)]
 pub(super) struct Writer {
-    /// The thread has it while it runs.
+    /// Empty during a write, whose thread owns the chain.
     chain: UserChain,
     running: Option<Receiver<(UserChain, Result<(), Error>)>>,
     /// The input of the last write.
-    asked: Option<(BTreeSet<Port>, Arc<Reading>)>,
+    desired: Option<(BTreeSet<Port>, Arc<Reading>)>,
     /// The error of the last write that has ended, and the time of the next attempt.
     failure: Option<(Error, Instant)>,
 }
@@ -40,12 +40,12 @@ impl Writer {
         reading: &Arc<Reading>,
     ) -> BTreeSet<Port> {
         self.wait(Duration::ZERO);
-        let is_same = (self.asked.as_ref())
-            .is_some_and(|(asked, known)| *asked == ports && Arc::ptr_eq(known, reading));
+        let is_same = (self.desired.as_ref())
+            .is_some_and(|(desired, known)| *desired == ports && Arc::ptr_eq(known, reading));
         let is_due = self.failure.as_ref().map_or(!is_same, |(_, retry)| *retry <= Instant::now());
         if is_due && self.running.is_none() {
             self.start(ports.clone(), Arc::clone(reading));
-            self.wait(if self.failure.is_some() { Duration::ZERO } else { PATIENCE });
+            self.wait(if self.failure.is_some() { Duration::ZERO } else { WRITE_TIMEOUT });
         }
 
         match (&self.failure, &self.running) {
@@ -83,7 +83,7 @@ impl Writer {
     }
 
     fn start(&mut self, ports: BTreeSet<Port>, reading: Arc<Reading>) {
-        self.asked = Some((ports.clone(), Arc::clone(&reading)));
+        self.desired = Some((ports.clone(), Arc::clone(&reading)));
         let mut chain = std::mem::take(&mut self.chain);
         let (done, running) = mpsc::channel();
         base::spawn(c"user-chain", move || {

@@ -209,6 +209,7 @@ impl Worker {
                 }
             }
         }
+        self.firewall.finish();
         self.planes.into_relay()
     }
 
