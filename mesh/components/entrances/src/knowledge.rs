@@ -183,6 +183,8 @@ impl Knowledge {
         );
 
         let mut ports = found.ports.value().cloned().unwrap_or_default();
+        // The tables that cannot be read may be the only trace of restrictions, and a boot removes them.
+        ports.has_boot_filter |= found.kernel.is_none();
         let has_no_tables = found.kernel.as_ref().is_some_and(KernelTables::is_empty);
         ports.is_lost |= match (&found.ports, &found.filter) {
             // If both files are missing, this is the node's first agent.

@@ -49,6 +49,10 @@ struct Agent {
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Start,
+    /// The agent cannot read the tables in the kernel.
+    StartBlind,
+    /// The kernel stops listing the bridges, or lists them again.
+    ToggleBridges,
     Crash,
     Boot,
     /// The boot unit does not run, and the firewall loads a ruleset from before the first container.
@@ -90,6 +94,7 @@ const CONTAINERS: [Event; 4] = [
     Event::ContainerEnds(ASSIGNED),
 ];
 const RARE: [Event; 2] = [Event::BootWithSavedRuleset, Event::MinutePasses];
+const UNREADABLE: [Event; 2] = [Event::StartBlind, Event::ToggleBridges];
 const PORTS_FILE: [Event; 2] = [Event::LosePorts(File::Damaged), Event::LosePorts(File::Missing)];
 const FILTER_FILE: [Event; 2] =
     [Event::LoseFilter(File::Damaged), Event::LoseFilter(File::Missing)];
@@ -103,7 +108,7 @@ struct Search {
 
 #[test]
 fn no_order_of_any_events_opens_a_port() {
-    explore(&[&MACHINE, &CONTAINERS, &PORTS_FILE, &FILTER_FILE, &BANS, &RARE], false);
+    explore(&[&MACHINE, &CONTAINERS, &PORTS_FILE, &FILTER_FILE, &BANS, &RARE, &UNREADABLE], false);
 }
 
 // With fewer kinds of events, the same number of states reaches longer orders.
@@ -118,6 +123,12 @@ fn no_order_with_new_containers_or_rare_events_opens_a_port() {
 fn no_order_with_a_lost_file_opens_a_port() {
     explore(&[&MACHINE, &PORTS_FILE], false);
     explore(&[&MACHINE, &FILTER_FILE], false);
+}
+
+#[test]
+fn no_order_with_unreadable_tables_or_bridges_opens_a_port() {
+    explore(&[&MACHINE, &UNREADABLE], false);
+    explore(&[&MACHINE, &CONTAINERS, &UNREADABLE], false);
 }
 
 #[test]
@@ -168,7 +179,12 @@ impl Search {
             ports: File::Missing,
             filter: File::Missing,
         };
-        let engine = Engine { is_up: true, containers: ASSIGNED, has_other_port: false };
+        let engine = Engine {
+            is_up: true,
+            containers: ASSIGNED,
+            has_other_port: false,
+            hides_bridges: false,
+        };
         let new = State {
             machine,
             engine,
@@ -194,7 +210,9 @@ impl Search {
     fn apply(&mut self, mut state: State, event: Event) -> Result<Option<State>, String> {
         let has_agent = state.agent.is_some();
         match event {
-            Event::Start if !has_agent => self.start(&mut state)?,
+            Event::Start if !has_agent => self.start(&mut state, true)?,
+            Event::StartBlind if !has_agent => self.start(&mut state, false)?,
+            Event::ToggleBridges => state.engine.hides_bridges ^= true,
             Event::Crash if has_agent => state.agent = None,
             Event::Boot => self.boot(&mut state),
             Event::BootWithSavedRuleset => {
@@ -205,7 +223,7 @@ impl Search {
             }
             Event::Flush => {
                 state.lose_tables();
-                if !has_agent {
+                if state.agent.is_none_or(|agent| agent.output.is_frozen) {
                     state.promised &= state.stored;
                 }
                 self.write_tables(&mut state);
@@ -243,7 +261,7 @@ impl Search {
         let engine = state.engine;
         match event {
             Event::SavePorts => state.machine.ports = File::Intact(agent.output.ports),
-            Event::SaveFilter => {
+            Event::SaveFilter if !agent.output.is_frozen => {
                 let Output { at_boot, bans, .. } = agent.output;
                 let has_bans = agent.knows_ban || agent.has_inherited_ban;
                 state.machine.filter = File::Intact(Filter {
@@ -284,8 +302,8 @@ impl Search {
         Some(())
     }
 
-    fn start(&mut self, state: &mut State) -> Result<(), String> {
-        let (memory, reports_gap) = self.agents.start(state.machine);
+    fn start(&mut self, state: &mut State, can_read: bool) -> Result<(), String> {
+        let (memory, reports_gap) = self.agents.start(state.machine, can_read);
         let (memory, output) = self.agents.decide(memory, state.engine, None, Cluster::Unheard);
         let agent = Agent {
             memory,
@@ -338,7 +356,7 @@ impl Search {
     }
 
     fn write_tables(&mut self, state: &mut State) {
-        let Some(agent) = state.agent else { return };
+        let Some(agent) = state.agent.filter(|agent| !agent.output.is_frozen) else { return };
         let has_ban = agent.knows_ban || agent.has_inherited_ban;
         state.machine.allow = agent.output.allow;
         state.machine.bans = if has_ban { agent.output.bans } else { NO_TABLE };
@@ -374,7 +392,7 @@ impl Search {
         if open != 0 && !state.is_in_gap {
             return Err(format!("forbidden clients get in at {}", names(open)));
         }
-        let engine = Engine { is_up: true, ..state.engine };
+        let engine = Engine { is_up: true, hides_bridges: false, ..state.engine };
         if state.agent.is_some_and(|agent| !self.agents.settles(agent.memory, engine)) {
             return Err("the tables never become those of a fresh start".to_owned());
         }

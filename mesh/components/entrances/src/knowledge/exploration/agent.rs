@@ -8,13 +8,18 @@ use std::{
 };
 
 use portolan_model::{PortBinding, Protocol, PublishedPort, Service, ServiceView};
+use portolan_plane::AllowLists;
 
-use crate::{knowledge::*, linger::LINGER_PERIOD, tables::BANS_TABLE};
+use crate::{
+    knowledge::*,
+    linger::LINGER_PERIOD,
+    tables::{AllowTable, BANS_TABLE},
+};
 
 /// A set of containers, or of ways by which a forbidden client could get in.
 pub(super) type Bits = u8;
 
-/// The containers. The first has an allow list and a port that Docker assigns anew at each boot, the second an allow list and
+/// The containers. The first has an allow list and a port that Docker assigns anew at each boot, the second a named list and
 /// a fixed port, and the third no restrictions. Their bits also stand for a stranger's way to the first two, and for a banned
 /// client's way to the proxy of the third.
 pub(super) const ASSIGNED: Bits = 1;
@@ -26,6 +31,7 @@ pub(super) const NAT: Bits = 16;
 pub(super) const OF_BANS: Bits = PLAIN | NAT;
 
 const BRIDGE: &str = "podman0";
+const LIST: &str = "office";
 
 /// An interned value without its revision.
 pub(super) type Id = u16;
@@ -62,6 +68,8 @@ pub(super) struct Engine {
     pub is_up: bool,
     pub containers: Bits,
     pub has_other_port: bool,
+    /// True while the kernel does not list the bridges.
+    pub hides_bridges: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -89,6 +97,8 @@ pub(super) struct Output {
     pub allow: (Id, Revision),
     pub at_boot: (Id, Revision),
     pub bans: Id,
+    /// True if the tables must not be touched. Those above are then empty.
+    pub is_frozen: bool,
 }
 
 /// The table that does not exist.
@@ -101,7 +111,7 @@ pub(super) struct Agents {
     tables: Interner<Vec<Chain>>,
     ports: Interner<ContainerPorts>,
     knowledge: Interner<Knowledge>,
-    starts: HashMap<Machine, (Memory, bool)>,
+    starts: HashMap<(Machine, bool), (Memory, bool)>,
     decisions: HashMap<(Memory, Engine, Answer, Cluster), (Memory, Output)>,
     waits: HashMap<(Memory, Engine, Answer, Cluster), Memory>,
     settled: HashMap<(Id, Engine), bool>,
@@ -161,15 +171,16 @@ impl Agents {
         }
     }
 
-    /// Starts an agent. Also returns whether it reports a gap.
-    pub(super) fn start(&mut self, machine: Machine) -> (Memory, bool) {
-        if let Some(known) = self.starts.get(&machine) {
+    /// Starts an agent, which may be unable to read the tables. Also returns whether it reports a gap.
+    pub(super) fn start(&mut self, machine: Machine, can_read: bool) -> (Memory, bool) {
+        if let Some(known) = self.starts.get(&(machine, can_read)) {
             return *known;
         }
         let tables =
             [(TABLE, self.table(machine.allow)), (BANS_TABLE, self.tables.get(machine.bans))];
         let found = Found {
-            kernel: Some(tables.into_iter().filter(|(_, chains)| !chains.is_empty()).collect()),
+            kernel: can_read
+                .then(|| tables.into_iter().filter(|(_, chains)| !chains.is_empty()).collect()),
             ports: stored(machine.ports, |(id, revision)| {
                 let mut ports = self.ports.get(id);
                 ports.revision = revision.into();
@@ -187,10 +198,12 @@ impl Agents {
             boot: Some(0),
         };
         let knowledge = Knowledge::new(&found);
-        let reports =
-            !found.missing_tables().is_empty() || knowledge.containers == Containers::Lost;
+        // `FilterState::Inherited` reports the tables that cannot be read.
+        let reports = !can_read
+            || !found.missing_tables().is_empty()
+            || knowledge.containers == Containers::Lost;
         let started = (self.remember(knowledge), reports);
-        self.starts.insert(machine, started);
+        self.starts.insert((machine, can_read), started);
         started
     }
 
@@ -207,6 +220,8 @@ impl Agents {
         }
         let mut knowledge = self.recall(memory);
         let closed = self.show(&mut knowledge, (engine, answer, cluster), self.now);
+        let is_frozen = closed.is_none();
+        let closed = closed.unwrap_or_default();
 
         let file = serde_json::to_string(&knowledge.ports).unwrap();
         let mut ports: ContainerPorts = serde_json::from_str(&file).unwrap();
@@ -217,6 +232,7 @@ impl Agents {
             allow: self.table_id(closed.allow),
             at_boot: self.table_id(closed.allow_at_boot),
             bans: self.tables.id(closed.bans),
+            is_frozen,
         };
         self.decisions.insert(key, (memory, output));
         (memory, output)
@@ -259,7 +275,7 @@ impl Agents {
         let [own, fresh] = agents.map(|mut knowledge| {
             let all = (engine, Some((engine, true)), Cluster::Synced);
             self.show(&mut knowledge, all, self.now);
-            let mut closed = self.show(&mut knowledge, all, self.now + LINGER_PERIOD);
+            let mut closed = self.show(&mut knowledge, all, self.now + LINGER_PERIOD).unwrap();
             take_revision(&mut closed.allow);
             take_revision(&mut closed.allow_at_boot);
             (closed, knowledge.containers, knowledge.ports.is_lost)
@@ -281,6 +297,10 @@ impl Agents {
     pub(super) fn closes(&mut self, table: Id, engine: Engine) -> Bits {
         *self.closed.entry((table, engine.has_other_port)).or_insert_with(|| {
             let chains = self.tables.get(table);
+            // `nft` refuses the whole table if a rule names a set that it lacks.
+            let sets = AllowTable::new(chains.clone(), &AllowLists::default()).definition();
+            let sets = sets.map(|table| table.sets).unwrap_or_default();
+            let has_list = sets.iter().any(|set| set.name.ends_with(LIST));
             let has = |chain: &str, word: &str, verdict: &str| {
                 let mut rules =
                     chains.iter().filter(|it| it.name == chain).flat_map(|it| &it.rules);
@@ -290,7 +310,10 @@ impl Agents {
             let ways = [
                 (ASSIGNED, has("lists", &port(ASSIGNED), "drop")),
                 (ASSIGNED, has("reassigned_ports", "dport 81 ", "drop")),
-                (GUARDED, has("lists", &port(GUARDED), "drop")),
+                (
+                    GUARDED,
+                    has("lists", &port(GUARDED), "drop") && has("lists", LIST, "drop") && has_list,
+                ),
                 (MESH, has("lists", "5432", "drop")),
                 (PLAIN, has("proxied", &port(PLAIN), "refuse") && has("input", "@", "proxied")),
                 (NAT, has("forward", BRIDGE, "published") && has("published", "dnat", "refuse")),
@@ -304,7 +327,7 @@ impl Agents {
         knowledge: &mut Knowledge,
         (engine, answer, cluster): (Engine, Answer, Cluster),
         now: Instant,
-    ) -> Closed {
+    ) -> Option<Closed> {
         let listed = answer.iter().flat_map(|(listed, _)| {
             let all = [ASSIGNED, GUARDED, PLAIN].into_iter();
             all.filter(|it| listed.containers & it != 0).map(|it| sandbox(it, *listed))
@@ -327,12 +350,13 @@ impl Agents {
             inventory: &inventory,
             is_engine_absent: !engine.is_up,
             planes: (cluster != Cluster::Unheard).then_some(&planes),
-            bridges: Some(if engine.is_up { std::slice::from_ref(&bridge) } else { &[] }),
+            bridges: (!engine.hides_bridges)
+                .then(|| if engine.is_up { std::slice::from_ref(&bridge) } else { &[] }),
             resolver: None,
             first_ephemeral: 32_768,
             now,
         };
-        knowledge.decide(&seen).closed.unwrap()
+        knowledge.decide(&seen).closed
     }
 
     fn recall(&self, memory: Memory) -> Knowledge {
@@ -386,6 +410,9 @@ fn sandbox(container: Bits, engine: Engine) -> sandboxes::Sandbox {
     }
     if container != PLAIN {
         sandbox.restrictions.allow = vec!["192.0.2.0/24".parse().unwrap()];
+    }
+    if container == GUARDED {
+        sandbox.restrictions.allow_lists = vec![LIST.to_owned()];
     }
     sandbox
 }
