@@ -29,6 +29,7 @@ mod plugin;
 mod podman;
 mod removal;
 mod reports;
+mod restrictions;
 mod rules;
 mod stacks;
 mod tasks_end;
