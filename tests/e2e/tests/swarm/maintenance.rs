@@ -101,13 +101,15 @@ fn knock(cluster: &Cluster, stranger: &Node) -> Result<Vec<Load>> {
 #[test]
 fn three_managers_are_rebooted_one_by_one_and_neither_lose_nor_leak_a_request() -> Result<()> {
     let mut cluster = three_managers("dt-maint")?;
-    // This node has no `nft`, so its unit needs the image's.
-    sh(
-        cluster.engine(2)?,
-        "touch /run/empty && mount --bind /run/empty $(readlink -f $(command -v nft))",
-    )?;
-    sh(cluster.engine(0)?, INSTALL)?;
-    sh(cluster.engine(2)?, "umount /usr/sbin/nft && test -x /usr/local/libexec/portolan/nft/nft")?;
+    if portolan_testbed::Engine::uses_nftables() {
+        sh(cluster.engine(0)?, INSTALL)?;
+    } else {
+        // This node has no `nft`, so its unit needs the image's. Docker's nftables back end could not work there.
+        let node = cluster.engine(2)?;
+        sh(node, "touch /run/empty && mount --bind /run/empty $(readlink -f $(command -v nft))")?;
+        sh(cluster.engine(0)?, INSTALL)?;
+        sh(node, "umount /usr/sbin/nft && test -x /usr/local/libexec/portolan/nft/nft")?;
+    }
 
     let stranger = cluster.lab.client("c2")?;
     let allow = format!("-l portolan.allow={}", cluster.client.ipv4());

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{PATIENCE, rows};
-use portolan_testbed::{Node, Protocol};
+use portolan_testbed::{Node, Protocol, wait_until};
 use serde_json::Value;
 
 use super::{
@@ -25,12 +25,21 @@ struct Route<'a> {
 /// Returns what is wrong.
 pub(super) fn judge(scene: &Scene) -> Result<Vec<String>> {
     let routes = routes(scene)?;
-    // An attempt that comes too early would use up a limit.
-    let has_plane = |way| matches!(way, Way::FastPath | Way::Gate | Way::Relay);
-    for Service { cell, name, .. } in &scene.services {
-        if cell.restriction == Restriction::Limit && has_plane(cell.way) {
-            scene.cluster.wait_served(name, 1)?;
-        }
+    // An attempt that comes too early would use up a limit, or be counted by the other plane.
+    for Service { cell, port, .. } in scene.services.iter().filter(|it| !it.cell.is_of_calls()) {
+        let plane = match cell.way {
+            Way::FastPath | Way::Gate => "ebpf",
+            Way::Relay => "relay",
+            Way::DockerPort | Way::TaskAddress => continue,
+        };
+        wait_until(PATIENCE, format!("{cell:?} has its plane"), || {
+            let status = scene.cluster.json(0, &["status"])?;
+            let row = rows(&status["ports"]).find(|row| row["frontend"] == format!("*:{port}/tcp"));
+            let is_served =
+                |row: &&Value| row["active"] == 1 && row["plane"] == plane && row["ipv6"] == plane;
+            ensure!(row.filter(is_served).is_some(), "{row:?}");
+            Ok(Some(()))
+        })?;
     }
     let mut found = faults(&routes, PATIENCE, |route| route.serves(&scene.friend, true));
     // The friend is served, so the restrictions have arrived. A forbidden client gets no second try.
