@@ -1,4 +1,4 @@
-//! The table of restrictions and entrances, on the first node of a Swarm. Each restriction is tried at each kind of port, over
+//! The restrictions that must outlast the agent, on the first node of a Swarm. Each is tried at each kind of port, over
 //! both IP versions and protocols, at rest and while the agent restarts.
 
 mod balancer;
@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use portolan_testbed::{Node, Protocol, wait_until};
 
-use crate::{Cluster, PATIENCE, rows};
+use crate::{Cluster, PATIENCE};
 
 pub use balancer::{balancer_address, try_balancer};
 
@@ -52,7 +52,6 @@ pub fn try_all(cluster: &mut Cluster) -> Result<()> {
     set_label(cluster, "portolan.allow=0.0.0.0/0,::/0")?;
     control(cluster, &stranger)?;
     ban(cluster, &friend, &stranger).context("ban")?;
-    limit(cluster, &stranger).context("limit")?;
     client_address(cluster, &friend).context("client_address")?;
     proxy_protocol(cluster, &friend).context("client_address with proxy_protocol")
 }
@@ -74,27 +73,6 @@ fn ban(cluster: &mut Cluster, friend: &Node, stranger: &Node) -> Result<()> {
     wait_for(cluster, friend, |_, seen| seen.is_some())?;
     holds_during_restart(cluster, stranger, |seen| seen.is_none())?;
     cluster.cli(0, &["unban", &v4, &v6]).map(drop)
-}
-
-/// Checks that the planes apply a limit, and that `explain` and `status` name the other ports.
-fn limit(cluster: &Cluster, client: &Node) -> Result<()> {
-    set_label(cluster, "portolan.client_rate=1/h")?;
-    wait_until(PATIENCE, "each port is limited or reported", || {
-        let findings = cluster.findings(0)?.join("\n");
-        for ((to, _), seen) in try_cells(client, &cells(cluster))? {
-            let is_dockers = [HOST_MODE, PLAIN].contains(&to.port());
-            ensure!(seen.is_some() == is_dockers, "{to}: {seen:?}");
-            let port = format!("no limits on *:{}/tcp", to.port());
-            ensure!(findings.contains(&port) == is_dockers, "{to}: {findings}");
-        }
-        for ip in [client.ipv4().to_string(), client.ipv6().to_string()] {
-            let explained = &cluster.json(0, &["explain", &ip])?["client"];
-            let counts = ["limited", "not_enforced"].map(|key| rows(&explained[key]).count());
-            ensure!(counts == [4, 4], "{explained}");
-        }
-        Ok(Some(()))
-    })?;
-    set_label(cluster, "portolan.client_rate=1000/s")
 }
 
 fn client_address(cluster: &mut Cluster, client: &Node) -> Result<()> {

@@ -1,7 +1,7 @@
 //! Every restriction, in every way of declaring it, at every way in. A forbidden client is refused and an allowed one
 //! served, unless the manual's table says "reported", and `explain` agrees.
 //!
-//! The cells are drawn into four shares. A run tries one, or all with `RESTRICTIONS=all`. `RESTRICTIONS=SEED` repeats a
+//! The cells are drawn into six shares. A run tries one, or all with `RESTRICTIONS=all`. `RESTRICTIONS=SEED` repeats a
 //! draw.
 
 mod calls;

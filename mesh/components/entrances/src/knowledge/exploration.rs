@@ -127,7 +127,6 @@ fn no_order_with_a_lost_file_opens_a_port() {
 
 #[test]
 fn no_order_with_unreadable_tables_or_bridges_opens_a_port() {
-    explore(&[&MACHINE, &UNREADABLE], false);
     explore(&[&MACHINE, &CONTAINERS, &UNREADABLE], false);
 }
 

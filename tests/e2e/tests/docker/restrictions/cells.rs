@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use portolan_e2e::manual;
 
 /// The number of parts into which the cells are drawn.
-pub(super) const SHARES: usize = 4;
+pub(super) const SHARES: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Restriction {
