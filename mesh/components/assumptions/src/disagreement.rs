@@ -106,7 +106,7 @@ impl Disagreement {
         let problem = Problem::new(Code::EngineNotUnderstood, self.assumption(), observed);
         match self.local_remedy() {
             Some(first) => {
-                let remedy = format!("{first}; otherwise {}", problem.remedy);
+                let remedy = format!("{first}; if the error stays, {}", problem.remedy);
                 problem.remedy(remedy)
             }
             None => problem,
@@ -201,7 +201,10 @@ impl Disagreement {
                 format!("unencrypted pairs of nodes go unnoticed, and {NO_ENCRYPTION}")
             }
             Self::NoNeighbours { .. } => "calls by name avoid the tasks on other nodes".to_owned(),
-            Self::NoBalancer { .. } | Self::NoTasksInBalancer { .. } => NO_DRAINING.to_owned(),
+            Self::NoBalancer { .. } => NO_DRAINING.to_owned(),
+            Self::NoTasksInBalancer { .. } => {
+                format!("{NO_DRAINING}, and Docker's own mesh and virtual addresses may not work")
+            }
             Self::UnknownFirewall { .. } | Self::UnknownFilter { .. } => {
                 "Portolan may misjudge which clients the firewall admits".to_owned()
             }
@@ -222,10 +225,10 @@ impl Disagreement {
     fn local_remedy(&self) -> Option<String> {
         match self {
             Self::NoTasksInBalancer { balancer: Balancer::Nftables, .. } => Some(
-                "if Docker's log shows that nft failed, install an nft newer than 1.0.6 and restart Docker".into(),
+                "restart Docker, after installing an nft newer than 1.0.6 if its log shows that nft failed".into(),
             ),
             Self::NoTasksInBalancer { balancer: Balancer::Ipvs, .. } => {
-                Some("if Docker's log shows that IPVS failed, fix that and restart Docker".into())
+                Some("restart Docker, after fixing any IPVS error in its log".into())
             }
             Self::Hidden => Some("if Docker has its own --exec-root, run any container on this node".into()),
             Self::OtherBridge { expected, .. } => Some(format!(
