@@ -98,7 +98,7 @@ fn without_new_ports(view: &ServiceView, earlier: &Snapshot) -> Option<ServiceVi
 
     let known: BTreeSet<_> = known.iter().flat_map(numbers).collect();
     let kept = view.ports.iter().filter(|port| !numbers(port).is_disjoint(&known));
-    let reduced = ServiceView { ports: kept.cloned().collect(), ..view.clone() };
+    let reduced = ServiceView { ports: kept.copied().collect(), ..view.clone() };
     (reduced.ports.len() < view.ports.len()).then_some(reduced)
 }
 

@@ -10,7 +10,7 @@ pub struct Desired {
     tables: Box<dyn Fn() -> Vec<Definition> + Send + Sync>,
     pub(super) is_in_place: bool,
     /// See [`Self::with_stopgap`].
-    pub(super) stopgap: Option<Definition>,
+    pub(super) stopgap: Option<Box<Definition>>,
 }
 
 /// A transaction that leads from a table's last contents to the next ones.
@@ -37,7 +37,7 @@ impl Desired {
     /// first, and apply while the real ones load.
     #[must_use]
     pub fn with_stopgap(self, stopgap: Option<Definition>) -> Self {
-        Self { stopgap, ..self }
+        Self { stopgap: stopgap.map(Box::new), ..self }
     }
 
     pub(super) fn tables(&self) -> Vec<Definition> {
