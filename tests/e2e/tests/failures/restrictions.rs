@@ -112,7 +112,9 @@ fn a_returning_node_opens_no_new_port_with_its_old_restrictions(plane: Plane) ->
         } else {
             cluster.lab.link_down(cluster.node(1))?;
         }
-        cluster.wait_for(0, "n2 is down", &["nodes"], |nodes| nodes[1]["membership"] == "down")?;
+        cluster.wait_for(0, "n2 is down", &["nodes"], |nodes| {
+            rows(nodes).any(|row| row["name"] == "n2" && row["membership"] == "down")
+        })?;
         former.revoke(&cluster)?;
         cluster.apply(0, STACK)?;
         let _task = cluster.whoami("a1", 0, "web")?;

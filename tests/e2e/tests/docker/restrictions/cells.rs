@@ -73,10 +73,9 @@ impl Cell {
         let is_plain =
             matches!(self.declaration, Declaration::ContainerLabel | Declaration::ImageLabel);
         match self.way {
-            Way::FastPath | Way::Relay => true,
             // `from` does not apply at published ports.
             Way::Gate | Way::DockerPort if self.is_of_calls() => false,
-            Way::Gate => true,
+            Way::FastPath | Way::Relay | Way::Gate => true,
             Way::DockerPort => self.declaration != Declaration::StackFile,
             // Outside clients have a route only to a container on a bridge.
             Way::TaskAddress => self.is_of_calls() || is_plain,

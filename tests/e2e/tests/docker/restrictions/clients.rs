@@ -36,8 +36,8 @@ pub(super) fn judge(scene: &Scene) -> Result<Vec<String>> {
             let status = scene.cluster.json(0, &["status"])?;
             let row = rows(&status["ports"]).find(|row| row["frontend"] == format!("*:{port}/tcp"));
             let is_served =
-                |row: &&Value| row["active"] == 1 && row["plane"] == plane && row["ipv6"] == plane;
-            ensure!(row.filter(is_served).is_some(), "{row:?}");
+                |row: &Value| row["active"] == 1 && row["plane"] == plane && row["ipv6"] == plane;
+            ensure!(row.is_some_and(is_served), "{row:?}");
             Ok(Some(()))
         })?;
     }

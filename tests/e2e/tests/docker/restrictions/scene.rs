@@ -196,13 +196,14 @@ impl Scene {
             }
         }
         let host = format!("published={port},target=80,mode=host");
-        line += &match cell.way {
+        let ports = match cell.way {
             _ if cell.is_of_calls() => " -l portolan.networks=mesh".to_owned(),
             _ if is_served => format!(" -l portolan.publish={port}:80,{port}:80/udp"),
             _ if is_swarms => format!(" -p {host} -p {host},protocol=udp"),
             Way::TaskAddress => format!(" --network open -p {port}:80 -p {port}:80/udp"),
             _ => format!(" -p {port}:80 -p {port}:80/udp"),
         };
+        line += &ports;
 
         if cell.declaration == Declaration::ImageLabel {
             return Some(format!("{line} {name}:1"));
