@@ -47,6 +47,11 @@ const INTENDED: &[Intended] = &[
         ],
     },
     Intended {
+        difference: "A container whose networks are all `internal` cannot connect to a port that `portolan.publish` publishes, even if it adds its own route",
+        reason: "You asked for that isolation. Docker enforces it for `-p` too, except with the `nftables` back end of 29.10",
+        patterns: &["ports: internal-job -> *-web at port of n2 on *: closes 80/*"],
+    },
+    Intended {
         difference: "`portolan.allow` and `portolan.from` refuse the clients and callers that they do not name, including a node's own processes",
         reason: "You asked for it, and Docker ignores these labels",
         patterns: &[

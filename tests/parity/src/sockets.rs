@@ -18,7 +18,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_testbed::{require, wait_until};
+use portolan_testbed::{Engine, require, wait_until};
 
 use crate::{
     answers::Difference,
@@ -72,11 +72,15 @@ pub(crate) fn compare(report: &mut Report, reference: Reference) -> Result<()> {
     compare_ways(report, false, &world, &mut ways, &trials, &docker)?;
 
     // Only the virtual machine's kernel is certain to have WireGuard.
-    if reference == Reference::Observed {
-        world.sh(0, "$PORTOLAN encryption on")?;
-        compare_ways(report, true, &world, &mut ways, &trials, &docker)?;
+    if reference == Reference::Stored {
+        return Ok(());
     }
-    Ok(())
+    if Engine::uses_nftables() && world.client().sh("ip link add wg0 type wireguard").is_err() {
+        report.progress("LEFT OUT: sockets with encryption, because this kernel has no WireGuard");
+        return Ok(());
+    }
+    world.sh(0, "$PORTOLAN encryption on")?;
+    compare_ways(report, true, &world, &mut ways, &trials, &docker)
 }
 
 fn selected_trials(report: &Report, reference: Reference) -> Result<BTreeSet<Trial>> {

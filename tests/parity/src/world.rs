@@ -59,7 +59,10 @@ impl World {
             let node = cluster.node(index);
             installation::prepare(cluster.engine(index)?)?;
             // Docker sets this policy on an ordinary machine, but not in a namespace that inherits IP forwarding.
-            node.run(["iptables", "-P", "FORWARD", "DROP"])?;
+            // Its nftables back end sets none, and could not override it.
+            if !portolan_testbed::Engine::uses_nftables() {
+                node.run(["iptables", "-P", "FORWARD", "DROP"])?;
+            }
 
             let neighbour = cluster.lab.client(&format!("c{}", index + 2))?;
             for gateway in [node.ipv4().to_string(), node.ipv6().to_string()] {
