@@ -17,20 +17,25 @@ use anyhow::{Context, Result, ensure};
 type Surface = BTreeSet<String>;
 
 /// For a release's file, its names of Rust types with their present names. No format contains the name of a type.
-const RENAMED: &[(&str, &[(&str, &str)])] = &[(
-    "c872df73.txt",
-    &[
-        ("DockerEnd", "Vtep"),
-        ("Question::Address.", "AddressRequest."),
-        ("Question::Dial.", "DialRequest."),
-        ("Question::Packets.", "PacketsRequest."),
-        ("Question::Ports.", "PortsRequest."),
-        ("Question::Problems.", "ProblemsRequest."),
-        ("Question::Records.", "RecordsRequest."),
-        ("Question::Service.", "ServiceRequest."),
-        ("Question::Trial.", "TrialRequest."),
-    ],
-)];
+const RENAMED: &[(&str, &[(&str, &str)])] = &[
+    ("d89bc84c.txt", &[("CanaryCallers", "TaskCallers")]),
+    ("7a6d972f.txt", &[("CanaryCallers", "TaskCallers")]),
+    ("a48e3b40.txt", &[("CanaryCallers", "TaskCallers")]),
+    (
+        "c872df73.txt",
+        &[
+            ("DockerEnd", "Vtep"),
+            ("Question::Address.", "AddressRequest."),
+            ("Question::Dial.", "DialRequest."),
+            ("Question::Packets.", "PacketsRequest."),
+            ("Question::Ports.", "PortsRequest."),
+            ("Question::Problems.", "ProblemsRequest."),
+            ("Question::Records.", "RecordsRequest."),
+            ("Question::Service.", "ServiceRequest."),
+            ("Question::Trial.", "TrialRequest."),
+        ],
+    ),
+];
 
 /// The types that served only agents of releases that are now unsupported.
 const RETIRED: &[&str] = &[
