@@ -119,11 +119,9 @@ fn filters_are_replaced_while_packets_pass_and_leave_others_alone() {
             node.recv(&mut [0]).expect("the client does not reach the node");
 
             settle(&mut rig.plane, &["outside"]);
-            let other = pins.with_file_name("other");
-            rig.program(FROM_MESH).pin(&other).unwrap();
-            let add =
-                "filter add dev outside ingress pref 5 handle 7 bpf direct-action object-pinned";
-            let added = Command::new("tc").args(add.split(' ')).arg(&other).status().unwrap();
+            // This classic program matches no packet.
+            let add = "filter add dev outside ingress pref 5 handle 7 bpf bytecode";
+            let added = Command::new("tc").args(add.split(' ')).arg("1,6 0 0 0").status().unwrap();
             assert!(added.success());
 
             let seen = |rig: &Rig| rig.flow(CLIENT, FRONTEND, 17).map_or(0, |flow| flow.packets_in);
@@ -150,13 +148,13 @@ fn filters_are_replaced_while_packets_pass_and_leave_others_alone() {
             assert!(filters("outside").contains(&format!(" id {id} ")), "{}", filters("outside"));
 
             settle(&mut rig.plane, &[]);
-            node.set_nonblocking(false).unwrap();
-            node.recv(&mut [0]).expect("the program is still attached");
             let left = filters("outside");
             assert!(
                 left.contains("handle 0x7 ") && !left.contains(&format!(" id {id} ")),
                 "{left}"
             );
+            node.set_nonblocking(false).unwrap();
+            node.recv(&mut [0]).expect("the node gets no packets after the program's removal");
         });
     });
 }
