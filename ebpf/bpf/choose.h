@@ -79,21 +79,40 @@ static __always_inline int may_search(const struct frontend *frontend)
 	return 1;
 }
 
+/* Returns the value of the longest prefix on a list that contains the client in `key`, or 0. */
+static __always_inline __u32 look_up(struct allow_key *key, __u32 list)
+{
+	key->client.frontend = list;
+	const __u32 *value = bpf_map_lookup_elem(&allowed, key);
+	return value ? *value : 0;
+}
+
+/* Returns true if a client of this IP version is on the frontend's own list, or on one of its shared lists. */
+__noinline int is_listed(const struct frontend *frontend, const struct address *client, __u32 version)
+{
+	if (!frontend || !client)
+		return 0;
+	struct allow_key key = {.length = 160, .client = {.ip = *client}};
+	if (look_up(&key, frontend->list ? frontend->list : frontend->id) == version)
+		return 1;
+
+	__u32 index = frontend->flags >> FRONTEND_SHARED_SHIFT;
+#pragma nounroll
+	for (int i = 0; i < MAX_SHARED_LISTS && index; i++) {
+		__u32 value = look_up(&key, SHARED_LISTS + index);
+		if (!(value >> PAIR_SHIFT))
+			return value == version;
+		if (look_up(&key, SHARED_LISTS + (value >> PAIR_SHIFT)) == version)
+			return 1;
+		index = value & ((1 << PAIR_SHIFT) - 1);
+	}
+	return 0;
+}
+
 /* Returns true if a client may begin flows. */
 static __always_inline int allows_address(const struct frontend *frontend, const struct address *client, int is_v6)
 {
-	if (!(frontend->flags & FRONTEND_LISTED))
-		return 1;
-	__u32 list = frontend->list ? frontend->list : frontend->id;
-	struct allow_key key = {.length = 160, .client = {.frontend = list, .ip = *client}};
-	__u32 *version = bpf_map_lookup_elem(&allowed, &key);
-	if (version && *version == (is_v6 ? 6 : 4))
-		return 1;
-
-	/* No list has the index 0. Testing for it would cost the verifier another branch. */
-	key.client.frontend = SHARED_LISTS + (frontend->flags >> FRONTEND_SHARED_SHIFT);
-	version = bpf_map_lookup_elem(&allowed, &key);
-	return version && *version == (is_v6 ? 6 : 4);
+	return !(frontend->flags & FRONTEND_LISTED) || is_listed(frontend, client, is_v6 ? 6 : 4);
 }
 
 static __always_inline int allows(const struct frontend *frontend, const struct packet *p)

@@ -163,6 +163,11 @@ struct frontend {
  * number is SHARED_LISTS plus the index. */
 #define FRONTEND_SHARED_SHIFT 16
 #define SHARED_LISTS 3221225472
+/* In place of a shared list, there may be a pair: a single entry for all clients, whose value has two indexes. That of a
+ * list is in the bits from this one on. The bits below have the index of another list or pair. */
+#define PAIR_SHIFT 16
+/* The most named lists that a cluster has. */
+#define MAX_SHARED_LISTS 100
 
 struct hold {
 	__u64 until; /* new connections wait until then */

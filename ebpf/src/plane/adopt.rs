@@ -127,8 +127,9 @@ impl EbpfPlane {
         backends.sort();
         let choice = self.read_choice(&value);
         let lists = ListIds::of(&value);
-        let allow = lists.own.map_or_else(Clients::all, |id| Clients::clone(&self.adopt_list(id)));
-        let allow_shared = lists.shared.map(|id| self.adopt_list(id));
+        let allow =
+            self.adopt_lists(lists.own).pop().map_or_else(Clients::all, Arc::unwrap_or_clone);
+        let allow_shared = self.adopt_lists(lists.shared);
         let spec = FrontendSpec {
             frontend: frontend(key, &label),
             service,

@@ -5,10 +5,12 @@
 //! The longest prefix that contains a client decides. A list of all clients but some therefore has one entry for
 //! everyone, and one for each exception.
 //!
-//! A frontend may have a second list, for the named lists that it shares with other services. A client needs to be on only one.
+//! A frontend may also have named lists, which it shares with other services. A client needs to be on only one list. Each is in
+//! the trie once, and a chain of *pairs* leads to those of one frontend (`is_listed` in `bpf/choose.h`).
+//!
 //! A list never changes: its replacement is written in full before one update of the frontend switches to it.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, net::Ipv6Addr, ops::Range, sync::Arc};
 
 use aya::maps::lpm_trie::Key;
 use ipnetwork::IpNetwork;
@@ -18,8 +20,8 @@ use super::EbpfPlane;
 use crate::{
     error::{Doing, full},
     layout::{
-        FRONTEND_LISTED, FRONTEND_SHARED_SHIFT, FrontendValue, Listed, SHARED_LISTS, address,
-        read_address,
+        FRONTEND_LISTED, FRONTEND_SHARED_SHIFT, FrontendValue, Listed, PAIR_SHIFT, SHARED_LISTS,
+        address, read_address,
     },
 };
 
@@ -39,9 +41,63 @@ pub(super) struct Lists(BTreeMap<u32, List>);
 
 #[derive(Debug)]
 struct List {
-    clients: Arc<Clients>,
-    /// The number of frontends that use the list.
+    content: Content,
+    /// The number of frontends that use the list, also through pairs.
     users: usize,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Content {
+    Clients(Arc<Clients>),
+    /// The numbers of a shared list, and of the list or pair with the rest.
+    Pair {
+        first: u32,
+        rest: u32,
+    },
+}
+
+impl Content {
+    /// Returns what some entries in the kernel mean.
+    fn read(found: &Entries) -> Self {
+        if let Some(value) = found.values().find(|value| **value >> PAIR_SHIFT != 0) {
+            let (first, rest) = (value >> PAIR_SHIFT, value % (1 << PAIR_SHIFT));
+            return Self::Pair { first: SHARED_LISTS + first, rest: SHARED_LISTS + rest };
+        }
+
+        let those = |refused: bool| -> Clients {
+            let entries = found.iter().filter(|(_, value)| (**value == REFUSED) == refused);
+            entries.map(|(network, _)| *network).collect()
+        };
+        Self::Clients(Arc::new(those(false).less(&those(true))))
+    }
+
+    fn entries(&self) -> Entries {
+        match self {
+            Self::Clients(clients) => entries(clients),
+            Self::Pair { first, rest } => {
+                let value = (first - SHARED_LISTS) << PAIR_SHIFT | (rest - SHARED_LISTS);
+                let everyone = IpNetwork::new(Ipv6Addr::UNSPECIFIED.into(), 0);
+                everyone.into_iter().map(|everyone| (everyone, value)).collect()
+            }
+        }
+    }
+}
+
+impl Lists {
+    /// Returns the numbers of all pairs and lists that a number leads to, including itself.
+    fn reached_from(&self, id: Option<u32>) -> Vec<u32> {
+        let (mut all, mut next) = (Vec::new(), id);
+        // The limit ends a loop in a damaged map.
+        for _ in 0..=self.0.len() {
+            let Some(id) = next.take() else { break };
+            all.push(id);
+            if let Some(List { content: Content::Pair { first, rest }, .. }) = self.0.get(&id) {
+                all.push(*first);
+                next = Some(*rest);
+            }
+        }
+        all
+    }
 }
 
 /// The numbers of a frontend's lists.
@@ -49,6 +105,7 @@ struct List {
 pub(super) struct ListIds {
     /// `None` if all clients are allowed.
     pub own: Option<u32>,
+    /// A shared list, or a pair.
     pub shared: Option<u32>,
 }
 
@@ -78,66 +135,78 @@ impl EbpfPlane {
     /// Finds or writes the lists of a policy, for one more frontend. Even after a failure, the caller must release the lists in `ids`.
     pub(super) fn use_lists(&mut self, policy: &Policy, ids: &mut ListIds) -> Result<(), OpError> {
         if policy.allow != Clients::all() {
-            ids.own = Some(self.use_list(&Arc::new(policy.allow.clone()), OWN_IDS)?);
+            let own = Content::Clients(Arc::new(policy.allow.clone()));
+            ids.own = Some(self.use_list(own, OWN_IDS)?);
         }
-        if let Some(shared) = &policy.allow_shared {
-            ids.shared = Some(self.use_list(shared, SHARED_IDS)?);
+        for clients in policy.allow_shared.iter().rev() {
+            let first = self.use_list(Content::Clients(Arc::clone(clients)), SHARED_IDS)?;
+            let head = match ids.shared {
+                Some(rest) => self.use_list(Content::Pair { first, rest }, SHARED_IDS),
+                None => Ok(first),
+            };
+            ids.shared = Some(head.inspect_err(|_| drop(self.leave_list(first)))?);
         }
         Ok(())
     }
 
     /// Ends the use of its lists by one frontend.
     pub(super) fn leave_lists(&mut self, ids: ListIds) -> Result<(), OpError> {
-        self.leave_list(ids.own).and(self.leave_list(ids.shared))
+        let all = ids.own.into_iter().chain(self.lists.reached_from(ids.shared));
+        all.map(|id| self.leave_list(id)).fold(Ok(()), Result::and)
     }
 
-    fn use_list(&mut self, clients: &Arc<Clients>, mut ids: Range<u32>) -> Result<u32, OpError> {
+    fn use_list(&mut self, content: Content, mut ids: Range<u32>) -> Result<u32, OpError> {
         let mut known = self.lists.0.range_mut(ids.clone());
-        if let Some((id, list)) = known.find(|(_, list)| list.clients == *clients) {
+        if let Some((id, list)) = known.find(|(_, list)| list.content == content) {
             // This frees the copy that was read from the kernel, and makes the next comparison cheap.
-            list.clients = Arc::clone(clients);
+            list.content = content;
             list.users += 1;
             return Ok(*id);
         }
 
         let free = ids.find(|id| !self.lists.0.contains_key(id));
         let id = free.ok_or_else(|| full("allow lists"))?;
-        let new = entries(clients);
+        let new = content.entries();
         if let Err(error) = self.add(id, &Entries::new(), &new) {
             let _ = self.remove_entries(id, &new, &Entries::new());
             return Err(error);
         }
-        self.lists.0.insert(id, List { clients: Arc::clone(clients), users: 1 });
+        self.lists.0.insert(id, List { content, users: 1 });
         Ok(id)
     }
 
-    /// Ends the use of a list by one frontend. Removes a list that no frontend uses.
-    fn leave_list(&mut self, id: Option<u32>) -> Result<(), OpError> {
-        let Some(id) = id else { return Ok(()) };
+    /// Ends the use of a list or pair by one frontend. Removes it if no frontend uses it.
+    fn leave_list(&mut self, id: u32) -> Result<(), OpError> {
         let Some(list) = self.lists.0.get_mut(&id) else { return Ok(()) };
         list.users = list.users.saturating_sub(1);
         if list.users > 0 {
             return Ok(());
         }
-        let old = entries(&list.clients);
+        let old = list.content.entries();
         self.lists.0.remove(&id);
         self.remove_entries(id, &old, &Entries::new())
     }
 
-    /// Returns the clients on a list, for one more frontend.
-    pub(super) fn adopt_list(&mut self, id: u32) -> Arc<Clients> {
-        // An empty list has no entries in the kernel. Its number is taken nevertheless.
-        let empty = || List { clients: Arc::default(), users: 0 };
-        let list = self.lists.0.entry(id).or_insert_with(empty);
-        list.users += 1;
-        Arc::clone(&list.clients)
+    /// Returns the clients of all lists that a number leads to, for one more frontend.
+    pub(super) fn adopt_lists(&mut self, id: Option<u32>) -> Vec<Arc<Clients>> {
+        let mut all = Vec::new();
+        for id in self.lists.reached_from(id) {
+            // An empty list has no entries in the kernel. Its number is taken nevertheless.
+            let empty = || List { content: Content::Clients(Arc::default()), users: 0 };
+            let list = self.lists.0.entry(id).or_insert_with(empty);
+            list.users += 1;
+            if let Content::Clients(clients) = &list.content {
+                all.push(Arc::clone(clients));
+            }
+        }
+        all
     }
 
     /// Removes all lists that no frontend uses.
     pub(super) fn drop_unused_lists(&mut self) -> Result<(), OpError> {
         let unused = self.lists.0.iter().filter(|(_, list)| list.users == 0);
         let unused: Vec<u32> = unused.map(|(id, _)| *id).collect();
-        unused.into_iter().try_for_each(|id| self.leave_list(Some(id)))
+        unused.into_iter().try_for_each(|id| self.leave_list(id))
     }
 
     /// Reads the lists in the kernel. Rewrites a list that an earlier agent wrote in another way.
@@ -150,16 +219,11 @@ impl EbpfPlane {
         }
         self.lists = Lists::default();
         for (id, found) in found {
-            let those = |refused: bool| -> Clients {
-                let entries = found.iter();
-                let entries = entries.filter(|(_, value)| (**value == REFUSED) == refused);
-                entries.map(|(network, _)| *network).collect()
-            };
-            let clients = those(false).less(&those(true));
-            let own = entries(&clients);
+            let content = Content::read(&found);
+            let own = content.entries();
             self.add(id, &found, &own)?;
             self.remove_entries(id, &found, &own)?;
-            self.lists.0.insert(id, List { clients: Arc::new(clients), users: 0 });
+            self.lists.0.insert(id, List { content, users: 0 });
         }
         Ok(())
     }

@@ -80,7 +80,7 @@ impl EbpfPlane {
                 backends: Vec::new(),
                 policy: Policy {
                     allow: Clients::all(),
-                    allow_shared: None,
+                    allow_shared: Vec::new(),
                     callers: None,
                     ..spec.policy.clone()
                 },

@@ -1,10 +1,9 @@
 //! The clients that a service allows, in a form that many services can share.
 //!
-//! A named list may have 300,000 entries. Merging it with each service's own entries would copy it for each service, in the agent
-//! and in the kernel. So the long lists of a service stay in a set of their own, and equal sets are one allocation.
+//! A named list may have 300,000 entries. Merging it with a service's own entries or other lists would copy it for each service,
+//! in the agent and in the kernel. So each long list stays a set of its own, and equal sets are one allocation.
 
 use std::{
-    collections::BTreeMap,
     net::IpAddr,
     sync::{Arc, Weak},
 };
@@ -14,8 +13,8 @@ use portolan_model::Service;
 
 use crate::AllowLists;
 
-/// The most ranges in a list that is copied like a service's own entries. A label has room for about as many. This keeps a long
-/// list shared even if each service combines it with another short one.
+/// The most ranges in a list that is copied like a service's own entries. A label has room for about as many, and
+/// each shared list costs the fast path a lookup.
 pub(crate) const MAX_COPIED_RANGES: usize = 64;
 
 /// The clients that a service's `allow` option lets in, before the firewall. A client needs to be in only one of the sets.
@@ -24,7 +23,7 @@ pub struct Allowed {
     /// The service's own entries and its short lists.
     pub own: Clients,
     /// Its long lists.
-    pub shared: Option<Arc<Clients>>,
+    pub shared: Vec<Arc<Clients>>,
 }
 
 /// Computes the shared sets, each only once. A set lives as long as something else uses it.
@@ -33,8 +32,6 @@ pub(crate) struct SharedSets {
     lists: AllowLists,
     /// All sets that have been returned. No two are equal.
     live: Vec<Weak<Clients>>,
-    /// The unions of long lists, by their names.
-    unions: BTreeMap<Vec<String>, Weak<Clients>>,
     intersections: Vec<Intersection>,
 }
 
@@ -51,9 +48,9 @@ impl Allowed {
         self.sets().any(|set| set.contains(client))
     }
 
-    /// Returns the one or two sets.
+    /// Returns all sets.
     pub fn sets(&self) -> impl Iterator<Item = &Clients> {
-        [&self.own].into_iter().chain(self.shared.as_deref())
+        [&self.own].into_iter().chain(self.shared.iter().map(Arc::as_ref))
     }
 }
 
@@ -64,7 +61,6 @@ impl SharedSets {
 
     pub(crate) fn set_lists(&mut self, lists: AllowLists) {
         self.lists = lists;
-        self.unions.clear();
     }
 
     /// Returns the clients that a service allows, or `None` if it allows everybody.
@@ -74,17 +70,15 @@ impl SharedSets {
         }
 
         let mut own: Clients = service.allow.iter().copied().collect();
-        let mut long_names = Vec::new();
-        for name in &service.allow_lists {
-            match self.lists.get(name) {
-                Some(list) if list.ranges().nth(MAX_COPIED_RANGES).is_some() => {
-                    long_names.push(name.clone());
-                }
-                Some(list) => own = own.or(list),
-                None => {}
+        let mut shared = Vec::new();
+        for list in self.lists.clone().named(&service.allow_lists) {
+            if list.ranges().nth(MAX_COPIED_RANGES).is_some() {
+                shared.push(self.intern(Arc::clone(list)));
+            } else {
+                own = own.or(list);
             }
         }
-        Some(Allowed { own, shared: self.union(long_names) })
+        Some(Allowed { own, shared })
     }
 
     /// Returns the clients of a shared set that are also in `mask`.
@@ -110,19 +104,6 @@ impl SharedSets {
     /// Forgets the masks, which may be long, when the firewall changes.
     pub(crate) fn forget_intersections(&mut self) {
         self.intersections.clear();
-    }
-
-    fn union(&mut self, names: Vec<String>) -> Option<Arc<Clients>> {
-        if let Some(known) = self.unions.get(&names).and_then(Weak::upgrade) {
-            return Some(known);
-        }
-
-        let lists = self.lists.named(&names).cloned();
-        let union = lists.reduce(|all, list| Arc::new(all.or(&list)))?;
-        let union = self.intern(union);
-        self.unions.retain(|_, known| known.strong_count() > 0);
-        self.unions.insert(names, Arc::downgrade(&union));
-        Some(union)
     }
 
     fn intern(&mut self, set: Arc<Clients>) -> Arc<Clients> {

@@ -48,7 +48,7 @@ pub fn spec(port: u16, protocol: Protocol, backends: &[Ipv4Addr]) -> FrontendSpe
             proxy_protocol: None,
             proxy_every_datagram: false,
             allow: Clients::all(),
-            allow_shared: None,
+            allow_shared: Vec::new(),
             callers: None,
             task_callers: Vec::new(),
             plane: PlaneChoice::Auto,

@@ -166,7 +166,7 @@ fn spec(
             } else {
                 service.allow.iter().copied().collect()
             },
-            allow_shared: None,
+            allow_shared: Vec::new(),
             callers: None,
             task_callers: Vec::new(),
             plane: service.plane,

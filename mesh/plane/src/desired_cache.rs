@@ -73,7 +73,7 @@ impl DesiredCache {
     /// Removes the clients that are not in `mask` from a policy.
     pub(crate) fn limit(&mut self, policy: &mut Policy, mask: &Clients) {
         policy.allow = policy.allow.and(mask);
-        if let Some(shared) = &mut policy.allow_shared {
+        for shared in &mut policy.allow_shared {
             *shared = self.shared_sets.intersection(shared, mask);
         }
     }

@@ -139,7 +139,7 @@ pub struct Policy {
     /// Further clients that may connect: those of long named lists, which many frontends share. A format that needs them has
     /// to store each set once.
     #[serde(skip)]
-    pub allow_shared: Option<Arc<Clients>>,
+    pub allow_shared: Vec<Arc<Clients>>,
     /// For a virtual address with rules, the tasks that may connect to each port. A plane that hides their addresses from
     /// the backend has to check them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -177,8 +177,7 @@ pub struct Policy {
 impl Policy {
     /// Returns true if the client may connect.
     pub fn allows(&self, client: IpAddr) -> bool {
-        self.allow.contains(client)
-            || self.allow_shared.as_ref().is_some_and(|set| set.contains(client))
+        self.allow.contains(client) || self.allow_shared.iter().any(|set| set.contains(client))
     }
 
     /// Returns the treatment of a new connection to a port.

@@ -46,9 +46,11 @@ pub(crate) struct ParkedFrontend {
     /// The spec without its allowed clients.
     pub spec: FrontendSpec,
     pub list: usize,
-    /// The place of [`portolan_plane::Policy::allow_shared`].
+    /// The place of the first set in [`portolan_plane::Policy::allow_shared`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_list: Option<usize>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_shared_lists: Vec<usize>,
     pub listeners: Vec<usize>,
 }
 
@@ -155,14 +157,19 @@ impl Parked {
         };
         let list = place(&spec.policy.allow);
         // Hashing a long list for each of its frontends would stall the connections.
-        let shared_list = spec
-            .policy
-            .allow_shared
-            .as_ref()
-            .map(|set| *shared_lists.entry(Arc::as_ptr(set)).or_insert_with(|| place(set)));
+        let sets = spec.policy.allow_shared.iter();
+        let mut places =
+            sets.map(|set| *shared_lists.entry(Arc::as_ptr(set)).or_insert_with(|| place(set)));
+        let (shared_list, other_shared_lists) = (places.next(), places.collect());
 
         let mut bare = spec.clone();
         bare.policy.allow = Clients::none();
-        self.frontends.push(ParkedFrontend { spec: bare, list, shared_list, listeners });
+        self.frontends.push(ParkedFrontend {
+            spec: bare,
+            list,
+            shared_list,
+            other_shared_lists,
+            listeners,
+        });
     }
 }

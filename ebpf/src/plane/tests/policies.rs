@@ -61,36 +61,54 @@ fn only_clients_on_the_list_begin_flows() {
     });
 }
 
+/// Each port has an entry of its own, and the named lists whose bits are set in its number. Two of the lists are equal.
 #[test]
-fn frontends_with_different_entries_share_a_named_list() {
+fn each_named_list_is_in_the_kernel_once_however_frontends_combine_it() {
+    const NAMED: [&str; 4] = ["192.0.2.0/25", "192.0.2.128/25", "203.0.113.0/24", "192.0.2.0/25"];
+    let named =
+        |number: u16| (0..4).filter(move |bit| number >> bit & 1 != 0).map(|bit| NAMED[bit]);
+    let listed = |number: u16, lists: u16| {
+        let mut listed = spec(Protocol::Tcp, &[REMOTE]);
+        listed.frontend.port = 8100 + number;
+        listed.policy.allow = format!("198.51.100.{number}").parse().unwrap();
+        listed.policy.allow_shared =
+            named(lists).map(|range| clients(&[range, "2001:db8::/32"]).into()).collect();
+        listed
+    };
     only(V4, |rig| {
-        let mut specs = [8081, 8082].map(|port| {
-            let mut listed = spec(Protocol::Tcp, &[REMOTE]);
-            listed.frontend.port = port;
-            listed.policy.allow = format!("198.51.100.{}", port - 8080).parse().unwrap();
-            listed.policy.allow_shared = Some(clients(&["192.0.2.0/24", "::/0"]).into());
-            listed
-        });
         let mut source_ports = 40_000..;
-        let mut syn = |ip: &str, port| {
-            tcp((octets(ip), source_ports.next().unwrap()), (FRONTEND.0, port), SYN, &[], b"")
-        };
-        for listed in &specs {
-            rig.upsert(listed);
-        }
-        assert_eq!(rig.plane.maps.allowed.keys().count(), 4);
-        rig.adopt();
-        for (ip, port) in [("192.0.2.1", 8081), ("192.0.2.1", 8082), ("198.51.100.2", 8082)] {
-            rig.redirected(FROM_OUTSIDE, &syn(ip, port));
-        }
-        rig.judged(FROM_OUTSIDE, &syn("198.51.100.2", 8081), NEXT, "to_relay_not_allowed");
+        // The second round gives each port the lists that it lacked.
+        for flipped in [0, 15] {
+            for number in 0..16 {
+                rig.upsert(&listed(number, number ^ flipped));
+            }
+            let values = rig.plane.maps.allowed.iter().map(|entry| entry.unwrap().1);
+            assert_eq!(values.filter(|value| [4, 6].contains(value)).count(), 16 + 3 * 2);
+            rig.adopt();
 
-        specs[0].policy.allow_shared = None;
-        rig.upsert(&specs[0]);
-        rig.judged(FROM_OUTSIDE, &syn("192.0.2.1", 8081), NEXT, "to_relay_not_allowed");
-        rig.redirected(FROM_OUTSIDE, &syn("192.0.2.1", 8082));
-        for listed in &specs {
-            rig.plane.remove(&listed.frontend).unwrap();
+            let callers = ["192.0.2.1", "192.0.2.129", "203.0.113.1", "198.51.100.5"];
+            for (number, ip) in (0..16).flat_map(|number| callers.map(|ip| (number, ip))) {
+                let from = (octets(ip), source_ports.next().unwrap());
+                let syn = tcp(from, (FRONTEND.0, 8100 + number), SYN, &[], b"");
+                if listed(number, number ^ flipped).policy.allows(ip.parse().unwrap()) {
+                    rig.redirected(FROM_OUTSIDE, &syn);
+                } else {
+                    rig.judged(FROM_OUTSIDE, &syn, NEXT, "to_relay_not_allowed");
+                }
+            }
+        }
+
+        let mut longest = listed(0, 0);
+        longest.policy.allow_shared =
+            (1..=100).map(|host| clients(&[&format!("192.0.2.{host}")]).into()).collect();
+        rig.upsert(&longest);
+        rig.redirected(
+            FROM_OUTSIDE,
+            &tcp(([192, 0, 2, 100], 9), (FRONTEND.0, 8100), SYN, &[], b""),
+        );
+
+        for number in 0..16 {
+            rig.plane.remove(&listed(number, 0).frontend).unwrap();
         }
         assert_eq!(rig.plane.count_lists(), 0);
     });

@@ -324,7 +324,7 @@ impl Gate {
 }
 
 impl<'a> Admissions<'a> {
-    /// Returns the result for a service's own entries, and then the one for its shared set if it has one.
+    /// Returns the result for a service's own entries, and then those for its shared sets.
     fn of(
         &mut self,
         verdict: &Arc<Verdict>,
@@ -336,8 +336,9 @@ impl<'a> Admissions<'a> {
         let entry = self.own.entry((Arc::as_ptr(verdict), port, own));
         let of_own = entry.or_insert_with(|| admit(verdict, port, own, node)).clone();
 
-        let shared = allowed.and_then(|allowed| allowed.shared.as_ref());
-        let of_shared = shared.map(|set| self.of_shared(verdict, port, set, node));
+        let shared = allowed.into_iter().flat_map(|allowed| &allowed.shared);
+        let of_shared: Vec<_> =
+            shared.map(|set| self.of_shared(verdict, port, set, node)).collect();
         [of_own].into_iter().chain(of_shared)
     }
 

@@ -48,12 +48,12 @@ fn planes() -> Planes<FakePlane, FakePlane> {
 }
 
 #[test]
-fn services_with_different_entries_and_short_lists_share_a_long_list() {
+fn services_share_each_long_list_whatever_else_they_allow() {
     let services: Vec<Service> = (0..30)
         .zip([&["a"][..], &["a", "b"], &["a", "c"]].into_iter().cycle())
         .map(|(index, names): (u8, _)| restricted(index.into(), &[index].into(), names))
         .collect();
-    let lists = [list(0..=255), list([1]), list([2])];
+    let lists = [list(0..=127), list(128..=255), list([2])];
     let mut planes = planes();
     planes.set_allow_lists(NAMES.map(str::to_owned).into_iter().zip(lists.clone()).collect());
 
@@ -67,8 +67,8 @@ fn services_with_different_entries_and_short_lists_share_a_long_list() {
             [planes.relay(), planes.fast_path().unwrap()].map(|plane| plane.dump().unwrap());
         let specs = served.iter().flat_map(|frontends| frontends.values());
         let copies: BTreeSet<_> =
-            specs.map(|spec| Arc::as_ptr(spec.policy.allow_shared.as_ref().unwrap())).collect();
-        assert_eq!(copies.len(), 1, "{rules:?}");
+            specs.flat_map(|spec| spec.policy.allow_shared.iter().map(Arc::as_ptr)).collect();
+        assert_eq!(copies.len(), 2, "{rules:?}");
         assert_eq!(copies.contains(&Arc::as_ptr(&lists[0])), rules.is_empty());
     }
 }

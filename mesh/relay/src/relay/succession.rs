@@ -94,9 +94,13 @@ impl Relay {
         };
         let (mut sockets, mut turns) = (Vec::new(), turns.into_iter());
         let lists: Vec<_> = lists.into_iter().map(Arc::new).collect();
-        for ParkedFrontend { mut spec, list, shared_list, listeners } in frontends {
+        for ParkedFrontend { mut spec, list, shared_list, other_shared_lists, listeners } in
+            frontends
+        {
             spec.policy.allow = lists.get(list).map(Arc::as_ref).cloned().unwrap_or_default();
-            spec.policy.allow_shared = shared_list.and_then(|place| lists.get(place)).cloned();
+            let shared = shared_list.into_iter().chain(other_shared_lists);
+            spec.policy.allow_shared =
+                shared.filter_map(|place| lists.get(place)).cloned().collect();
             let served = Arc::new(Served::new(&Arc::new(spec), &relay.ended));
             served.turn.store(turns.next().unwrap_or(0), Ordering::Relaxed);
             sockets.extend(listeners.into_iter().map(|place| (Arc::clone(&served), place)));
