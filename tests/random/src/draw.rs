@@ -116,6 +116,7 @@ const CONDITIONAL: &[(u32, Candidate)] = &[
     (4, |draw| Step::Upgrade(draw.node())),
     (8, |draw| Step::Encrypt(draw.chance(0.9))),
     (16, |_| Step::Resume),
+    (6, |draw| Step::FillDisk(draw.node(), draw.chance(0.4))),
     (8, |draw| Step::RollingUpdate(draw.pick(&Name::ALL))),
 ];
 
@@ -242,6 +243,7 @@ fn setup(random: &mut SmallRng, machine: Machine) -> Setup {
         ipv6_auto: random.random_bool(0.6),
         direct_server_return: random.random_bool(0.25),
         slow_nft: random.random_bool(0.5),
+        small_disks: random.random_bool(0.4),
     }
 }
 

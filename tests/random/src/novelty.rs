@@ -84,7 +84,10 @@ fn describe(Transition { before, step, after }: Transition) -> String {
         Step::DamageList(_, damage) => format!("{damage:?}"),
         Step::Tamper(_, table, _) => format!("{table:?}"),
         Step::Halt(node, absence) => format!("{} {absence:?}", node == 0),
-        Step::Mute(_, is_on) | Step::Sick(_, is_on) | Step::Drain(_, is_on) => is_on.to_string(),
+        Step::Mute(_, is_on)
+        | Step::Sick(_, is_on)
+        | Step::Drain(_, is_on)
+        | Step::FillDisk(_, is_on) => is_on.to_string(),
         Step::StartTask(id, _) => {
             let is_named = before
                 .running()
@@ -152,6 +155,7 @@ fn of_cluster(state: &State, name: Name) -> Vec<String> {
         ("encrypted", state.is_encrypted),
         ("exempt", !state.exempt.is_empty()),
         ("forbidden calls", !forbidden_calls(state).is_empty()),
+        ("full disk", state.nodes.iter().any(|node| node.has_full_disk)),
         ("listed", state.listed.is_some()),
         ("named list", state.allow_list.is_some()),
         ("other services", state.running().any(|(id, _)| id.service() != name)),

@@ -88,6 +88,7 @@ fn shortcut(state: &State) -> Trace {
         steps.extend(node.firewall.iter().map(|rule| Step::Firewall(number, *rule, true)));
         steps.extend(node.is_drained.then_some(Step::Drain(number, true)));
         steps.extend(node.is_cordoned.then_some(Step::Cordon(number, true)));
+        steps.extend(node.has_full_disk.then_some(Step::FillDisk(number, true)));
     }
     steps.extend(state.restricts_workers.then_some(Step::RestrictWorkers(true)));
     steps.extend(state.is_encrypted.then_some(Step::Encrypt(true)));

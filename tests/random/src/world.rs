@@ -139,7 +139,7 @@ impl World {
                 let [ipv4, ipv6] = places::ranges(group);
                 fs::write(
                     &file,
-                    allow_lists::text(&[&ipv4, &ipv6], if is_long { 500 } else { 0 }),
+                    allow_lists::text(&[&ipv4, &ipv6], if is_long { 2000 } else { 0 }),
                 )?;
                 (0, format!("allow --list team --force -f {}", file.display()))
             }

@@ -1,16 +1,9 @@
 //! A node that lacks something continues with everything else, and reports what is missing.
 
-use std::{
-    fs,
-    io::Write,
-    os::unix::fs::PermissionsExt,
-    path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
-};
+use std::{fs, os::unix::fs::PermissionsExt, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, answers::each};
+use portolan_e2e::{Cluster, Options, PATIENCE, SmallDisk, answers::each};
 use portolan_testbed::{Protocol, binary, output_within, wait_until};
 use serde_json::Value;
 
@@ -48,47 +41,11 @@ fn problems(status: &Value) -> Vec<&str> {
     problems.filter_map(Value::as_str).collect()
 }
 
-/// A small file system in memory. Drop unmounts it.
-pub(crate) struct SmallDisk(PathBuf);
-
-impl SmallDisk {
-    pub(crate) fn mount(at: &Path) -> Result<Self> {
-        fs::create_dir_all(at)?;
-        let disk = Self(at.to_owned());
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=256k", "portolan-test"]);
-        output_within(mount.arg(at), PATIENCE)?.success()?;
-        Ok(disk)
-    }
-
-    fn remount(&self, option: &str) -> Result<()> {
-        let mut mount = Command::new("mount");
-        let options = format!("remount,{option}");
-        output_within(mount.args(["-o", &options]).arg(&self.0), PATIENCE)?.success()?;
-        Ok(())
-    }
-
-    /// Fills the file system with a file, and returns its path.
-    pub(crate) fn fill(&self) -> Result<PathBuf> {
-        let path = self.0.join("ballast");
-        let mut file = fs::File::create(&path)?;
-        while file.write_all(&[0; 1024]).is_ok() {}
-        Ok(path)
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let mut unmount = Command::new("umount");
-        drop(output_within(unmount.arg("--lazy").arg(&self.0), PATIENCE));
-    }
-}
-
 #[test]
 fn a_full_or_read_only_disk_stops_no_agent() -> Result<()> {
     let mut cluster = Cluster::prepare("disk", Options::nodes(1))?;
-    let disk = SmallDisk::mount(&cluster.file(0, "state"))?;
-    let ballast = disk.fill()?;
+    let disk = SmallDisk::mount(&cluster.file(0, "state"), "256k")?;
+    disk.fill()?;
     cluster.start_agent(0)?;
     cluster.wait_node_ready(0)?;
     cluster.wait_problem(0, "changes are kept in memory only")?;
@@ -96,7 +53,7 @@ fn a_full_or_read_only_disk_stops_no_agent() -> Result<()> {
     ensure!(applied.contains("kept in memory only"), "{applied}");
     let _task = cluster.whoami("a1", 0, "web")?;
     cluster.wait_served("web", 1)?;
-    fs::remove_file(ballast)?;
+    disk.free()?;
     cluster.wait_no_problem(0)?;
 
     // The disk contains the last changes now. It is read-only when the next agent starts.

@@ -7,10 +7,10 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, ensure};
-use portolan_e2e::{Cluster, Options, PATIENCE, Plane, allow_lists::text, on_both_planes, rows};
+use portolan_e2e::{
+    Cluster, Options, PATIENCE, Plane, SmallDisk, allow_lists::text, on_both_planes, rows,
+};
 use portolan_testbed::{Node, Protocol, wait_until};
-
-use crate::degraded_nodes::SmallDisk;
 
 const STACK: &str = "services: {web: {ports: ['8080:80'], x-portolan: {allow: '@office'}}}";
 
@@ -62,7 +62,7 @@ fn restart(cluster: &mut Cluster) -> Result<()> {
 #[test]
 fn a_reload_on_a_full_disk_keeps_all_restrictions_and_their_warnings() -> Result<()> {
     let mut cluster = Cluster::prepare("unsaved", Options::nodes(1))?;
-    let disk = SmallDisk::mount(&cluster.file(0, "state"))?;
+    let disk = SmallDisk::mount(&cluster.file(0, "state"), "256k")?;
     cluster.start_agent(0)?;
     cluster.wait_node_ready(0)?;
     let former = FormerClients::admitted(&cluster)?;
@@ -70,7 +70,7 @@ fn a_reload_on_a_full_disk_keeps_all_restrictions_and_their_warnings() -> Result
     let _task = cluster.whoami("a1", 0, "web")?;
     cluster.wait_served("web", 1)?;
 
-    let ballast = disk.fill()?;
+    disk.fill()?;
     former.revoke(&cluster)?;
     cluster.reload(0)?;
     former.are_refused(&cluster)?;
@@ -79,7 +79,7 @@ fn a_reload_on_a_full_disk_keeps_all_restrictions_and_their_warnings() -> Result
         has("bans_not_saved") && has("allow_lists_not_saved") && !has("restrictions_lost")
     })?;
 
-    fs::remove_file(ballast)?;
+    disk.free()?;
     cluster.wait_no_problem(0)?;
     restart(&mut cluster)?;
     former.are_refused(&cluster)

@@ -64,6 +64,7 @@ impl State {
                 !self.is_swarm() || !setting.replaces_containers()
             }
 
+            Step::FillDisk(node, _) => self.setup.small_disks && !self.nodes[*node].is_previous,
             Step::Encrypt(is_on) => {
                 self.setup.has_modules && (!is_on || self.has_requests_between_nodes())
             }
@@ -90,7 +91,10 @@ impl State {
                 None => self.away.is_none(),
             },
         };
-        is_of_world && has_agents
+        // Only a reload keeps what a full disk has refused (docs/limits.md#failures).
+        let loses_state = !matches!(step, Step::Reload(_))
+            && step.restarted_node().is_some_and(|node| self.nodes[node].has_full_disk);
+        is_of_world && has_agents && !loses_state
     }
 
     /// Returns true if the manual says that a step's command fails.
@@ -210,6 +214,7 @@ impl State {
             }
             Step::Drain(node, on) => switch(&mut self.nodes[node].is_drained, on),
             Step::Cordon(node, on) => switch(&mut self.nodes[node].is_cordoned, on),
+            Step::FillDisk(node, on) => switch(&mut self.nodes[node].has_full_disk, on),
             Step::Signer(node, on) => {
                 require(node != 0 && !self.bans.values().any(|by| *by == node))?;
                 switch(&mut self.nodes[node].is_signer, on)

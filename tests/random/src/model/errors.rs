@@ -29,6 +29,8 @@ pub(crate) enum Cause {
     Tampering,
     /// A service names an allow list that does not exist, or a node has lost it.
     MissingList,
+    /// A node cannot write its state.
+    FullDisk,
 }
 
 impl Cause {
@@ -83,6 +85,15 @@ impl Cause {
             }
             Self::HostPortAtAddress => (&["address_failed"], None),
             Self::MissingList => (&["allow_list_missing"], None),
+            Self::FullDisk => (
+                &[
+                    "state_not_saved",
+                    "identity_not_saved",
+                    "bans_not_saved",
+                    "allow_lists_not_saved",
+                ],
+                None,
+            ),
             Self::Tampering => (&["clients_fail"], None),
         };
         codes.contains(&code) && service.is_none_or(concerns)
@@ -150,6 +161,7 @@ impl State {
         let mut causes = Vec::new();
         let mut add = |cause, applies: bool| causes.extend(applies.then_some(cause));
         add(Cause::AgentAway, self.away.is_some());
+        add(Cause::FullDisk, self.nodes.iter().any(|node| node.has_full_disk));
         for node in 0..NODES {
             let is_drained = self.absence(node) == Some(Absence::DockerDrained);
             add(Cause::DrainedInClearText(node), self.is_encrypted && is_drained);

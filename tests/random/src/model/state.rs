@@ -47,6 +47,8 @@ pub(crate) struct Setup {
     pub direct_server_return: bool,
     /// True if each run of `nft` is delayed, which widens races.
     pub slow_nft: bool,
+    /// True if the state directories are file systems that a step can fill.
+    pub small_disks: bool,
 }
 
 /// A task of a service. Its slot, modulo the number of nodes, is its node.
@@ -156,6 +158,7 @@ pub(crate) struct Node {
     pub is_signer: bool,
     pub is_drained: bool,
     pub is_cordoned: bool,
+    pub has_full_disk: bool,
     pub firewall: BTreeSet<Firewall>,
 }
 

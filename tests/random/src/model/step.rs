@@ -49,12 +49,15 @@ pub(crate) enum Step {
     /// Replaces or removes the block list.
     List(Option<Group>),
     Exempt(Group, bool),
-    /// Replaces or removes the named allow list. With `true`, unused entries make it long enough to be shared.
+    /// Replaces or removes the named allow list. With `true`, unused entries make it long enough to be shared, and
+    /// to be loaded in a step of its own.
     AllowList(Option<Group>, bool),
     /// SIGKILL, damage to the stored allow list, and a new agent.
     DamageList(usize, ListDamage),
     /// SIGKILL, the loss of one of the [`Step::RESTRICTION_FILES`], and a new agent. With `true`, the file is deleted.
     DamageFile(usize, usize, bool),
+    /// Fills the disk of a node's state, or frees it and waits until the agent has saved everything.
+    FillDisk(usize, bool),
     Firewall(usize, Firewall, bool),
     /// Another program damages a table of Portolan on a node.
     Tamper(usize, Table, Damage),

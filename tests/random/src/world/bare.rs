@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use portolan_e2e::{Cluster, Options, rows};
+use portolan_e2e::{Cluster, Options, SmallDisk, rows};
 use portolan_testbed::{Namespace, Node, Process, Signal, binary};
 use serde_json::json;
 
@@ -44,6 +44,8 @@ pub(super) struct Sandboxes {
     /// The network of each node before its first agent.
     pristine: [String; NODES],
     boots: u32,
+    /// The state directories, if they can be filled.
+    disks: Vec<SmallDisk>,
 }
 
 /// A server and its namespace.
@@ -95,6 +97,9 @@ impl World {
     pub(super) fn found_cluster(&mut self, state: &State) -> Result<()> {
         for node in 0..NODES {
             self.boot(state, node)?;
+            if self.setup.small_disks {
+                self.bare.disks.push(SmallDisk::mount(&self.cluster.file(node, "state"), "8m")?);
+            }
             if self.setup.previous.contains(&node) {
                 let previous = env::var_os("PORTOLAN_PREVIOUS")
                     .context("the trace needs PORTOLAN_PREVIOUS")?;
@@ -202,6 +207,16 @@ impl World {
                 damage,
                 host::TASK_RESTORATION,
             ),
+            Step::FillDisk(node, true) => self.bare.disks[node].fill(),
+            Step::FillDisk(node, false) => {
+                self.bare.disks[node].free()?;
+                self.wait("the agent has saved everything", || {
+                    let status = self.json(node, "status")?;
+                    let mut codes = rows(&status["findings"]).filter_map(|it| it["code"].as_str());
+                    ensure!(!codes.any(|code| code.ends_with("_not_saved")), "{status}");
+                    Ok(())
+                })
+            }
             Step::Attach(node) => {
                 let namespace = self.cluster.lab.task("attached")?;
                 let row =
