@@ -13,8 +13,8 @@ use std::{
 
 use portolan_model::{Protocol, ServiceId};
 use portolan_plane::{
-    BanList, ClientStats, DataPlane, EnginePorts, Failure, FlowView, Frontend, FrontendSpec,
-    Frontends, Op, OpError, Plan, PlaneKind, PlaneStats, Remainders,
+    BanList, ClientStats, DataPlane, EnginePorts, Failure, FlowView, Frontend, FrontendAddress,
+    FrontendSpec, Frontends, Op, OpError, Plan, PlaneKind, PlaneStats, Remainders,
 };
 use socket2::Socket;
 use tokio::{runtime::Handle, time::timeout};
@@ -26,7 +26,7 @@ use crate::{
     engine::Engine,
     handover::Handover,
     listener::{self, Listener},
-    served::{Served, Serves, lock},
+    served::{Refusal, Served, Serves, lock},
     vips::{self, Vips},
 };
 
@@ -92,6 +92,18 @@ impl Relay {
     /// Replaces the bans for published ports, and ends the flows of banned clients.
     pub fn set_bans(&self, bans: &Arc<BanList>) {
         self.engine.flows.set_bans(bans);
+    }
+
+    /// Counts TCP clients that a port's allow list forbids, and that the kernel has kept from its listener.
+    pub fn count_forbidden(&self, dialled: SocketAddr, clients: u64) {
+        let table = read(&self.table);
+        let addresses = [FrontendAddress::Ip(dialled.ip()), FrontendAddress::Node];
+        let served = addresses.into_iter().find_map(|address| {
+            table.get(&Frontend { address, port: dialled.port(), protocol: Protocol::Tcp })
+        });
+        if let Some(served) = served {
+            served.count_refusals(Refusal::NotAllowed, clients);
+        }
     }
 
     /// Ends the flows of some clients of published ports.

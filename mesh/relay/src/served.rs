@@ -317,10 +317,14 @@ impl Served {
 
     /// Counts a flow that was refused.
     pub(crate) fn refuse(&self, why: Refusal) {
+        self.count_refusals(why, 1);
+    }
+
+    pub(crate) fn count_refusals(&self, why: Refusal, flows: u64) {
         let counters = Refusal::ALL.iter().zip(&self.counters.refused);
         for ((reason, _), counter) in counters {
             if *reason == why {
-                counter.fetch_add(1, Ordering::Relaxed);
+                counter.fetch_add(flows, Ordering::Relaxed);
             }
         }
     }

@@ -20,7 +20,7 @@ pub(crate) const EXEMPT: &str = "iif lo accept\niifname \"ptbr*\" accept\niifnam
 /// The only base chain that a node without containers can need. It closes the relay's listeners.
 pub(crate) const LISTENERS_CHAIN: &str = "listeners";
 /// A priority behind the gate's chains, which take the packets that they screen out of `input`.
-const END_OF_INPUT: i32 = i32::MAX - 90;
+pub(crate) const END_OF_INPUT: i32 = i32::MAX - 90;
 
 /// Some ports of one protocol at one address, or at all addresses of an IP version. `Display` writes a condition for `nft`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,18 +73,25 @@ enum Closure {
 }
 
 /// The restrictions of all entrances, grouped into few rules.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Rules {
     groups: BTreeMap<(Action, Destination), BTreeSet<u16>>,
     /// The clients that the node's firewall keeps from a port of the planes by a rule that Docker's packets do not pass.
     closed: BTreeMap<(Protocol, u16), Clients>,
     /// The address of the agent's DNS server.
     resolver: Option<Ipv4Addr>,
+    /// The set of the engine's bridges in the syntax of `nft`.
+    bridges: String,
 }
 
 impl Rules {
-    pub(crate) fn new(all: &[Entrance], planes: &PlanesStatus, resolver: Option<Ipv4Addr>) -> Self {
-        let mut rules = Self { resolver, ..Self::default() };
+    pub(crate) fn new(
+        all: &[Entrance],
+        planes: &PlanesStatus,
+        resolver: Option<Ipv4Addr>,
+        bridges: String,
+    ) -> Self {
+        let mut rules = Self { resolver, bridges, ..Self::default() };
         // The ports that the fast path carries, or will carry once it is loaded.
         let fast = ports_of(all, Carrier::FastPath);
         let mesh = ports_of(all, Carrier::SwarmMesh);
@@ -107,9 +114,26 @@ impl Rules {
         rules
     }
 
-    /// Returns only the chains that are needed, because each hook costs every packet. `bridges` is the set of the engine's
-    /// bridges in the syntax of `nft`.
-    pub(crate) fn chains(&self, bridges: &str) -> Vec<Chain> {
+    /// Returns the rules that `earlier` lacks. A port that has an allow list there gets no rule with named lists, because
+    /// those may still be empty.
+    pub(crate) fn less(&self, earlier: &Self) -> Self {
+        let mut groups = self.groups.clone();
+        for ((action, destination), ports) in &mut groups {
+            let names_lists = action.allowed().is_some_and(|allowed| !allowed.lists.is_empty());
+            let covering = earlier.groups.iter().filter(|((other, at), _)| {
+                at == destination && (other == action || names_lists && other.allowed().is_some())
+            });
+            for (_, covered) in covering {
+                ports.retain(|port| !covered.contains(port));
+            }
+        }
+        groups.retain(|_, ports| !ports.is_empty());
+        Self { groups, resolver: self.resolver, bridges: self.bridges.clone(), ..Self::default() }
+    }
+
+    /// Returns only the chains that are needed, because each hook costs every packet.
+    pub(crate) fn chains(&self) -> Vec<Chain> {
+        let bridges = &self.bridges;
         let [mut prerouting, mut routed, mut forward, mut balancer, mut input] =
             [const { String::new() }; 5];
         // Writing to a string does not fail.
@@ -148,7 +172,6 @@ impl Rules {
                 );
             }
         }
-        let queries = self.resolver.map(|ip| format!("ip daddr {ip} th dport 53 accept\n"));
         let chains = [
             // This hook comes after connection tracking, and before Docker replaces the destination.
             (
@@ -156,7 +179,7 @@ impl Rules {
                 "prerouting priority mangle".to_owned(),
                 format!(
                     "{EXEMPT}\nct state established,related accept\nfib daddr type != local accept\n{}",
-                    queries.unwrap_or_default()
+                    exempt_queries(self.resolver)
                 ),
                 prerouting,
             ),
@@ -197,6 +220,11 @@ impl Rules {
         }
         chains
     }
+}
+
+/// Returns the rule that keeps the allow list of a published port 53 away from the agent's DNS server.
+pub(crate) fn exempt_queries(resolver: Option<Ipv4Addr>) -> String {
+    resolver.map(|ip| format!("ip daddr {ip} th dport 53 accept\n")).unwrap_or_default()
 }
 
 fn ports_of(all: &[Entrance], carrier: Carrier) -> BTreeSet<(Destination, u16)> {
@@ -246,6 +274,16 @@ fn balancer_action(asked: &Restrictions) -> Option<Action> {
 }
 
 impl Action {
+    const fn allowed(&self) -> Option<&Allowed> {
+        match self {
+            Self::Allow(allowed)
+            | Self::AllowForwarded(allowed)
+            | Self::AllowRouted(allowed)
+            | Self::AllowAtBalancer(allowed) => Some(allowed),
+            _ => None,
+        }
+    }
+
     const fn refuses(&self) -> bool {
         matches!(
             self,
@@ -300,6 +338,11 @@ impl PortMatch {
     fn drop_others(&self, allowed: &Allowed) -> String {
         allowed.drop_others(self.destination.family)
     }
+
+    /// Returns the condition for the clients of these ports that are not allowed, with a space at its end.
+    pub(crate) fn forbidden(&self, allowed: &Allowed) -> String {
+        format!("{self} {}", allowed.others(self.destination.family))
+    }
 }
 
 impl Allowed {
@@ -309,11 +352,14 @@ impl Allowed {
 
     /// Returns the end of a rule that drops all other clients of one IP version.
     pub(crate) fn drop_others(&self, family: Family) -> String {
+        self.others(family) + "counter drop"
+    }
+
+    fn others(&self, family: Family) -> String {
         let ranges = self.ranges.iter().copied().collect::<Clients>().and(&family.clients());
         let lists = self.lists.iter().map(|name| format!("@{}{name}", list_prefix(family)));
         let sets = list(ranges.prefixes()).into_iter().chain(lists);
-        let conditions = sets.map(|set| format!("{} saddr != {set} ", header(family)));
-        conditions.collect::<String>() + "counter drop"
+        sets.map(|set| format!("{} saddr != {set} ", header(family))).collect()
     }
 }
 

@@ -17,13 +17,14 @@ use sandboxes::Inventory;
 use tokio::time::Instant;
 
 use crate::{
+    allow_table::TABLE,
     ban_scope,
     containers::ContainerPorts,
     filter::{LISTENERS_CHAIN, Rules},
     list::{self, Entrance},
     reassignment::{self, is_reassignment},
     stored::StoredFilter,
-    tables::{Closed, KernelTables, TABLE},
+    tables::{Closed, KernelTables},
 };
 
 /// The chain that holds the revision of `ports.json`, and the text before the number. Agents of 0.8 read it too.
@@ -114,6 +115,8 @@ pub(crate) struct Knowledge {
 /// The result of [`Knowledge::decide`].
 pub(crate) struct Decision {
     pub entrances: Vec<Entrance>,
+    /// The rules for those entrances, which are a part of `closed`.
+    pub rules: Rules,
     pub containers: Containers,
     /// `None` if the tables must not be touched.
     pub closed: Option<Closed>,
@@ -226,11 +229,12 @@ impl Knowledge {
         let names = self.ports.bridges.names().filter(|name| !name.contains(['"', '*', '\\']));
         let bridges: Vec<String> = names.map(|name| format!("\"{name}\"")).collect();
         let mut entrances = Vec::new();
-        let mut own = Vec::new();
+        let mut rules = Rules::default();
         if let Some(planes) = seen.planes {
             entrances = list::entrances(planes, seen.snapshot, seen.inventory, &mut self.ports);
-            own = Rules::new(&entrances, planes, seen.resolver).chains(&with_dockers(&bridges));
+            rules = Rules::new(&entrances, planes, seen.resolver, with_dockers(&bridges));
         }
+        let mut own = rules.chains();
         own.extend(reassignment::chains(&entrances, &self.ports, seen.first_ephemeral));
 
         // An outdated file keeps its revision, so that the next agent does not trust it either.
@@ -256,7 +260,7 @@ impl Knowledge {
             });
         self.ports.has_boot_filter |=
             closed.as_ref().is_some_and(|closed| *closed != Closed::default());
-        Decision { entrances, containers: self.effective_containers(seen), closed }
+        Decision { entrances, rules, containers: self.effective_containers(seen), closed }
     }
 
     /// A node without any trace of an engine has no containers to wait for.

@@ -7,10 +7,13 @@
 //! `knowledge.rs` decides what stays closed at Docker's ports, and this file gathers its input. The component `clients` writes
 //! the bans' tables from that decision, and `boot` stores it. The planes apply restrictions to their own flows.
 
+mod allow_table;
 mod ban_scope;
 mod bridges;
 mod containers;
 mod filter;
+mod handshakes;
+mod interim;
 mod knowledge;
 mod linger;
 mod list;
@@ -18,13 +21,23 @@ mod local_services;
 mod owner;
 mod reassignment;
 mod report;
+mod status;
 mod stored;
 mod tables;
 #[cfg(test)]
 mod tests;
 mod verdict;
 
-use std::{collections::BTreeSet, fs, path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    sync::{
+        Arc,
+        mpsc::{self, RecvTimeoutError},
+    },
+    thread,
+    time::Duration,
+};
 
 use allow_lists::NamedLists;
 use base::{
@@ -37,8 +50,9 @@ use forwarding::{
     overlay::OverlayStatus,
     planes::{PlaneHandle, PlanesStatus},
 };
-use ipnetwork::IpNetwork;
 use portolan_docker::{EngineLink, EngineView};
+use portolan_model::Snapshot;
+use portolan_netfilter::Table;
 use portolan_overlay::{ForeignBridge, foreign_bridges};
 use portolan_plane::{AllowLists, EnginePorts};
 use sandboxes::{Inventory, Sandboxes};
@@ -49,16 +63,19 @@ use tokio::{
 };
 
 use containers::ContainerPorts;
+use filter::Rules;
+use handshakes::Handshakes;
+use interim::Interim;
 use knowledge::{Containers, Decision, Found, Knowledge, Observed};
-use list::Entrance;
-use owner::Owner;
 use tables::{Filter, FilterState};
 
+pub use allow_table::{AllowTable, TABLE};
 pub use ban_scope::BAN_SETS;
 pub use knowledge::{InheritedBans, LedgerState};
 pub use report::Report;
+pub use status::Status;
 pub use stored::StoredFilter;
-pub use tables::{AllowTable, BANS_TABLE, Closed, TABLE};
+pub use tables::{BANS_TABLE, Closed};
 pub use verdict::BanStatus;
 
 /// The name of the component's tasks.
@@ -67,6 +84,8 @@ pub const TASK: &str = "the entrances";
 const FILE: &str = "ports.json";
 /// The interval at which a failed write is retried, and a failed restoration is reported.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the agent looks for new ports while a long list loads.
+const INTERIM_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The handle to this component.
 #[derive(Debug, Clone)]
@@ -77,34 +96,6 @@ pub struct Entrances {
     pub closed: watch::Receiver<Option<Arc<Closed>>>,
     /// The tables that the last agent needed, and that were missing from the kernel when this one started.
     pub missing_tables: Vec<String>,
-}
-
-/// The entrances of this node at one moment.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Status {
-    list: Vec<Entrance>,
-    /// The restricted containers on the host's network. Their ports are the node's own, so no filter can tell them apart.
-    on_host_network: Vec<Owner>,
-    /// The ports that the engine publishes in a way that no filter covers, with their owners.
-    unknown_ports: Vec<(Owner, String)>,
-    /// The subnets within which containers call each other without restrictions.
-    bridge_subnets: BTreeSet<IpNetwork>,
-    filter: FilterState,
-    containers: Containers,
-    /// True if the list is empty only because the agent has not made one yet.
-    is_pending: bool,
-}
-
-impl Status {
-    /// Returns the state before the first list.
-    pub fn pending() -> Self {
-        Self { is_pending: true, ..Self::default() }
-    }
-
-    /// Returns the allow list of each entrance.
-    pub fn allow_lists(&self) -> impl Iterator<Item = &[IpNetwork]> {
-        self.list.iter().map(|it| it.owner.restrictions.allow.as_slice())
-    }
 }
 
 impl Entrances {
@@ -134,7 +125,7 @@ impl Entrances {
             bridges: None,
             first_ephemeral: first_ephemeral_port(),
             knowledge,
-            filter: Filter::new(),
+            interim: Interim::new(),
             file,
             status: watch::Sender::new(None),
             closed: watch::Sender::new(None),
@@ -148,14 +139,18 @@ impl Entrances {
         // After a boot, the planes must not bind a port before the engine has started its container.
         follower.leave_engine_ports();
         tasks.add_endless(TASK, writer);
-        tasks.add_endless(TASK, follower.run());
+        let (status, lists) = (entrances.status.clone(), named_lists.lists());
+        let (resolver, plane) = (inputs.config.dns_address, forwarding.plane.clone());
+        tasks.add_endless(TASK, Handshakes::run(status, lists, resolver, plane));
+        tasks.add_endless(TASK, follower.run(Filter::new()));
         entrances
     }
 }
 
-/// Removes the component's table and file. Call this after [`TASK`] has ended.
+/// Removes the component's tables and file. Call this after [`TASK`] has ended.
 pub fn clean(state_dir: &Path) -> Result<(), String> {
-    Filter::remove().and(cache::remove(&state_dir.join(FILE)))
+    let tables = Table::new(&[TABLE, interim::TABLE, handshakes::TABLE]).remove();
+    tables.map_err(|error| error.to_string()).and(cache::remove(&state_dir.join(FILE)))
 }
 
 fn find(state_dir: &Path, boot: Option<u32>) -> Found {
@@ -192,26 +187,109 @@ struct Follower {
     bridges: Option<Vec<ForeignBridge>>,
     first_ephemeral: u16,
     knowledge: Knowledge,
-    filter: Filter,
+    interim: Interim,
     file: watch::Sender<ContainerPorts>,
     status: watch::Sender<Option<Arc<Status>>>,
     closed: watch::Sender<Option<Arc<Closed>>>,
 }
 
+/// A decision, with the inputs that the status needs too.
+struct Look {
+    snapshot: Arc<Snapshot>,
+    inventory: Inventory,
+    have_planes_started: bool,
+    decision: Decision,
+}
+
 impl Follower {
-    async fn run(mut self) {
+    async fn run(mut self, mut filter: Filter) {
         loop {
             let begun = Instant::now();
-            block_in_place(|| self.update());
+            let is_current = block_in_place(|| self.update(&mut filter));
             // The list of a large cluster is derived once for many changes.
             sleep(begun.elapsed().min(Duration::from_millis(100))).await;
-            if self.wait_for_change().await.is_err() {
+            if is_current && self.wait_for_change(&filter).await.is_err() {
                 return;
             }
         }
     }
 
-    fn update(&mut self) {
+    /// Decides, writes the packet filter and publishes the result. Returns false if there is a later decision by then.
+    fn update(&mut self, filter: &mut Filter) -> bool {
+        let Look { snapshot, inventory, have_planes_started, decision } = self.look();
+        let Decision { entrances, rules, containers, closed } = decision;
+        let lists = self.lists.borrow_and_update().clone();
+        let mut is_current = true;
+        if let Some(closed) = closed {
+            let before = self.status.borrow().clone().unwrap_or_default();
+            let is_switch = list::switches_lists(&before.list, &entrances);
+            let wanted = AllowTable::new(closed.allow, &lists);
+            if filter.may_be_slow(&wanted) {
+                is_current = self.cover_during(&rules, || filter.apply(wanted, is_switch));
+            } else {
+                filter.apply(wanted, is_switch);
+            }
+            let result = match &filter.state {
+                FilterState::Failed(reason) => Err(reason.clone()),
+                FilterState::Current | FilterState::Inherited => Ok(()),
+            };
+            if result.is_ok() {
+                self.interim.follow(rules, is_current);
+            }
+            self.named_lists.confirm_filter(lists, result);
+        }
+        publish(&self.file, self.knowledge.ports.clone());
+
+        let awaits_engine = !inventory.is_complete
+            && self.is_engine_expected()
+            && self.knowledge.ports.is_empty()
+            && containers != Containers::Lost
+            && self.status.borrow().is_none();
+        if have_planes_started && !awaits_engine {
+            let status = Status {
+                list: entrances,
+                on_host_network: containers::on_host_network(&inventory, &snapshot),
+                unknown_ports: self.knowledge.ports.unknown(),
+                bridge_subnets: containers::bridge_subnets(&inventory),
+                filter: filter.state.clone(),
+                containers,
+                is_pending: false,
+            };
+            publish(&self.status, Some(Arc::new(status)));
+        }
+        is_current
+    }
+
+    /// Runs the write of `loading` on another thread, and restricts new ports meanwhile. Returns false if it has decided again.
+    fn cover_during(&mut self, loading: &Rules, write: impl FnOnce() + Send) -> bool {
+        let (is_writing, has_ended) = mpsc::channel::<()>();
+        let (mut later, mut is_covered) = (None, false);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                write();
+                drop(is_writing);
+            });
+            while has_ended.recv_timeout(INTERIM_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let changes = [
+                    self.inventory.has_changed(),
+                    self.planes.has_changed(),
+                    self.inputs.snapshots.has_changed(),
+                ];
+                if changes.into_iter().flatten().any(|has_changed| has_changed) {
+                    (later, is_covered) = (Some(self.look().decision.rules), false);
+                }
+                if !is_covered {
+                    let lists = self.lists.borrow().clone();
+                    self.interim.cover(later.as_ref().unwrap_or(loading), loading, &lists);
+                    is_covered = true;
+                }
+            }
+        });
+        later.is_none()
+    }
+
+    /// Reads the latest inputs, and tells the planes and the writers of other tables what follows from them.
+    fn look(&mut self) -> Look {
         let snapshot = Arc::clone(&self.inputs.snapshots.borrow_and_update());
         let (inventory, has_new_inventory) = {
             let inventory = self.inventory.borrow_and_update();
@@ -232,7 +310,7 @@ impl Follower {
             .engine
             .as_ref()
             .is_some_and(|engine| matches!(engine.borrow().link, EngineLink::Absent(_)));
-        let (Decision { entrances, containers, closed }, have_planes_started) = {
+        let (decision, have_planes_started) = {
             // The planes' thread waits while this is borrowed, so `nft` runs afterwards.
             let planes = self.planes.borrow_and_update();
             let seen = Observed {
@@ -248,39 +326,10 @@ impl Follower {
             (self.knowledge.decide(&seen), planes.is_some())
         };
         self.leave_engine_ports();
-        let lists = self.lists.borrow_and_update().clone();
-        if let Some(closed) = closed.map(Arc::new) {
-            // The bans' tables are written in parallel.
-            publish(&self.closed, Some(Arc::clone(&closed)));
-            let before = self.status.borrow().clone().unwrap_or_default();
-            let is_switch = list::switches_lists(&before.list, &entrances);
-            self.filter.apply(AllowTable::new(closed.allow.clone(), &lists), is_switch);
-            let result = match &self.filter.state {
-                FilterState::Failed(reason) => Err(reason.clone()),
-                FilterState::Current | FilterState::Inherited => Ok(()),
-            };
-            self.named_lists.confirm_filter(lists, result);
+        if let Some(closed) = &decision.closed {
+            publish(&self.closed, Some(Arc::new(closed.clone())));
         }
-        publish(&self.file, self.knowledge.ports.clone());
-
-        let awaits_engine = !inventory.is_complete
-            && self.is_engine_expected()
-            && self.knowledge.ports.is_empty()
-            && containers != Containers::Lost
-            && self.status.borrow().is_none();
-        if !have_planes_started || awaits_engine {
-            return;
-        }
-        let status = Status {
-            list: entrances,
-            on_host_network: containers::on_host_network(&inventory, &snapshot),
-            unknown_ports: self.knowledge.ports.unknown(),
-            bridge_subnets: containers::bridge_subnets(&inventory),
-            filter: self.filter.state.clone(),
-            containers,
-            is_pending: false,
-        };
-        publish(&self.status, Some(Arc::new(status)));
+        Look { snapshot, inventory, have_planes_started, decision }
     }
 
     fn leave_engine_ports(&mut self) {
@@ -297,11 +346,10 @@ impl Follower {
         matches!(link, Some(EngineLink::Connecting | EngineLink::Up))
     }
 
-    async fn wait_for_change(&mut self) -> Result<(), watch::error::RecvError> {
+    async fn wait_for_change(&mut self, filter: &Filter) -> Result<(), watch::error::RecvError> {
         loop {
             let is_starting = self.status.borrow().is_none() || self.bridges.is_none();
-            let has_timers =
-                is_starting || self.filter.is_active() || self.knowledge.ports.has_ended();
+            let has_timers = is_starting || filter.is_active() || self.knowledge.ports.has_ended();
             tokio::select! {
                 changed = self.inputs.snapshots.changed() => return changed,
                 changed = self.inventory.changed() => {
@@ -317,7 +365,7 @@ impl Follower {
                 Some(()) = async { self.engine.as_mut()?.changed().await.ok() } => return Ok(()),
                 () = sleep(CHECK_INTERVAL), if has_timers => {}
             }
-            if is_starting || self.filter.needs_update() || self.knowledge.ports.has_ended() {
+            if is_starting || filter.needs_update() || self.knowledge.ports.has_ended() {
                 return Ok(());
             }
         }

@@ -7,7 +7,10 @@ use portolan_netfilter::{Chain, Definition, parse_chains};
 use portolan_plane::AllowLists;
 use serde::{Deserialize, Serialize};
 
-use crate::tables::{AllowTable, Closed, TABLE};
+use crate::{
+    allow_table::{AllowTable, TABLE},
+    tables::Closed,
+};
 
 /// The contents of `boot-filter.json`. The bans themselves are in the files of the component `clients`. Later versions read
 /// this JSON.

@@ -1,25 +1,16 @@
 //! The tables that restrict Docker's ports, as values and in the kernel. They stay there when the agent ends.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+use std::{collections::BTreeMap, sync::Arc};
+
+use portolan_netfilter::{BLOCK_LISTS_TABLE, Chain, Desired, Error, Patch, Table, list_chains};
+
+use crate::{
+    allow_table::{AllowTable, TABLE},
+    interim,
 };
 
-use portolan_firewall::Family;
-use portolan_netfilter::{
-    BLOCK_LISTS_TABLE, Chain, Definition, Desired, Error, Patch, Set, Table, list_chains,
-};
-use portolan_plane::{AllowLists, Clients};
-
-use crate::filter::{header, list_prefix};
-
-/// The table with the allow lists.
-pub const TABLE: &str = "inet portolan_docker";
 /// The table with the single bans. That of the block lists has the same chains.
 pub const BANS_TABLE: &str = "inet portolan_bans";
-
-/// The most ranges in a list that `nft` loads in a few milliseconds.
-const MAX_SHORT_LIST: usize = 1000;
 
 /// The chains of those tables that exist, by the tables' names.
 pub(crate) type KernelTables = BTreeMap<&'static str, Vec<Chain>>;
@@ -55,80 +46,14 @@ pub(crate) struct Filter {
     pub state: FilterState,
 }
 
-/// The contents of [`TABLE`].
-#[derive(Debug, PartialEq, Eq)]
-pub struct AllowTable {
-    chains: Vec<Chain>,
-    /// The named lists that the rules refer to, each once for each IP version. A list that the node lacks allows nobody.
-    lists: BTreeMap<(Family, String), Option<Arc<Clients>>>,
-}
-
-impl AllowTable {
-    /// Combines the chains with the lists that they need.
-    pub fn new(chains: Vec<Chain>, known: &AllowLists) -> Self {
-        let words = chains.iter().flat_map(|chain| &chain.rules).flat_map(|rule| rule.split(' '));
-        let sets: BTreeSet<&str> = words.filter_map(|word| word.strip_prefix('@')).collect();
-        let lists = sets.into_iter().flat_map(|set| {
-            Family::BOTH.into_iter().filter_map(move |family| {
-                let name = set.strip_prefix(list_prefix(family))?;
-                Some(((family, name.to_owned()), known.get(name).cloned()))
-            })
-        });
-        Self { lists: lists.collect(), chains }
-    }
-
-    /// Returns `None` if the table is not needed.
-    pub fn definition(&self) -> Option<Definition> {
-        let sets = self.lists.iter().map(|(key, clients)| set(key, clients.as_deref()));
-        (!self.chains.is_empty())
-            .then(|| Definition::new(TABLE, sets.collect(), self.chains.clone()))
-    }
-
-    /// Returns the part that loads quickly, if that is not all. Each long list stays as it is in `old`, or allows nobody.
-    fn without_long_lists(&self, old: Option<&Self>) -> Option<Self> {
-        let is_long = |list: &Arc<Clients>| list.ranges().nth(MAX_SHORT_LIST).is_some();
-        let mut lists = self.lists.clone();
-        for (key, list) in lists.iter_mut().filter(|(_, list)| list.as_ref().is_some_and(is_long)) {
-            *list = old.and_then(|old| old.lists.get(key)?.clone());
-        }
-        (lists != self.lists).then(|| Self { chains: self.chains.clone(), lists })
-    }
-
-    /// Returns the commands that turn `old` into this table, or `None` if the table comes or goes.
-    fn commands_from(&self, old: &Self) -> Option<String> {
-        if self.chains.is_empty() || old.chains.is_empty() {
-            return None;
-        }
-
-        let changed = self.lists.iter().filter(|(key, list)| old.lists.get(key) != Some(list));
-        let mut script: String = changed
-            .map(|(key, clients)| Patch::set_commands(TABLE, &set(key, clients.as_deref())))
-            .collect();
-        if self.chains != old.chains {
-            script += &Patch::chain_commands(TABLE, &old.chains, &self.chains);
-        }
-        let unused = old.lists.keys().filter(|key| !self.lists.contains_key(key));
-        script.extend(unused.map(|key| format!("delete set {TABLE} {}\n", set(key, None).name)));
-        Some(script)
-    }
-}
-
-/// Returns the set with a list's clients of one IP version.
-fn set((family, name): &(Family, String), clients: Option<&Clients>) -> Set {
-    let ranges = clients.into_iter().flat_map(Clients::ranges);
-    let elements =
-        ranges.filter(|[first, _]| Family::of(*first) == *family).map(|[first, last]| {
-            if first == last { first.to_string() } else { format!("{first}-{last}") }
-        });
-    let declaration = format!("typeof {} saddr; flags interval", header(*family));
-    Set::new(format!("{}{name}", list_prefix(*family)), declaration, elements)
-}
-
 /// Reads the tables that an earlier agent or the boot unit has left.
 pub(crate) fn read_kernel() -> Result<KernelTables, Error> {
     let mut tables = KernelTables::new();
     for name in [TABLE, BANS_TABLE, BLOCK_LISTS_TABLE] {
         tables.extend(list_chains(name)?.map(|chains| (name, chains)));
+    }
+    if let Some(chains) = tables.get_mut(TABLE) {
+        chains.extend(list_chains(interim::TABLE)?.into_iter().flatten());
     }
     Ok(tables)
 }
@@ -141,10 +66,6 @@ impl Filter {
             has_failed: false,
             state: FilterState::Inherited,
         }
-    }
-
-    pub(crate) fn remove() -> Result<(), String> {
-        Self::new().table.remove().map_err(|error| error.to_string())
     }
 
     /// Writes the table if it has changed. `is_switch` is true if a restricted port gets another list. Blocks.
@@ -165,12 +86,19 @@ impl Filter {
 
     /// Returns true if the table has rules, or has to be written.
     pub(crate) fn is_active(&self) -> bool {
-        self.applied.as_ref().is_none_or(|table| !table.chains.is_empty()) || self.needs_update()
+        self.applied.as_ref().is_none_or(|table| table.is_needed()) || self.needs_update()
     }
 
     /// Returns true if [`Self::apply`] may change the state although the rules are the same.
     pub(crate) fn needs_update(&self) -> bool {
         self.state != FilterState::Current || self.table.failure().is_some()
+    }
+
+    /// Returns true if [`Self::apply`] may take seconds.
+    pub(crate) fn may_be_slow(&self, wanted: &AllowTable) -> bool {
+        let applied = self.applied.as_deref();
+        (applied != Some(wanted) || self.has_failed)
+            && applied.into_iter().chain([wanted]).any(AllowTable::has_long_lists)
     }
 
     /// Writes the rules and the short lists first, so that a new port does not wait for a long list.
@@ -202,49 +130,5 @@ impl Filter {
         written?;
         self.applied = Some(wanted);
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::{IpAddr, Ipv4Addr};
-
-    use ipnetwork::IpNetwork;
-
-    use super::*;
-
-    /// Returns a table whose rules use these lists, each with so many entries.
-    fn table(lists: &[(&str, u32)]) -> AllowTable {
-        let entry =
-            |at: u32| IpNetwork::from(IpAddr::V4(Ipv4Addr::from_bits(0x6440_0000 + 2 * at)));
-        let known = lists.iter().map(|(name, entries)| {
-            ((*name).to_owned(), Arc::new((0..*entries).map(entry).collect::<Clients>()))
-        });
-        let rules = lists.iter().map(|(name, _)| format!("ip saddr != @allow_ip_{name} drop"));
-        AllowTable::new(vec![Chain::new("lists", rules)], &known.collect())
-    }
-
-    #[test]
-    fn a_change_loads_a_long_list_only_if_that_has_changed_and_only_after_the_rules() {
-        let versions = [None, Some(1), Some(2), Some(2000), Some(3000)];
-        let pairs = versions.into_iter().flat_map(|one| versions.map(|other| [one, other]));
-        let with = |[one, other]: [Option<u32>; 2]| {
-            let lists = [("base", Some(1)), ("one", one), ("other", other)].into_iter();
-            table(&lists.filter_map(|(name, size)| Some((name, size?))).collect::<Vec<_>>())
-        };
-        for (before, after) in pairs.clone().flat_map(|a| pairs.clone().map(move |b| (a, b))) {
-            let (old, new) = (with(before), with(after));
-            let loads_long_list = (0..2).any(|at| after[at] > Some(2) && after[at] != before[at]);
-            let first = new.without_long_lists(Some(&old));
-            assert_eq!(first.is_some(), loads_long_list, "{before:?} to {after:?}");
-
-            let first = first.as_ref().unwrap_or(&new);
-            assert_eq!(first.chains, new.chains);
-            assert!(first.commands_from(&old).unwrap().len() < 1000, "{before:?} to {after:?}");
-            // A list that is being replaced keeps its clients.
-            for (key, list) in first.lists.iter().filter(|(key, _)| old.lists.contains_key(key)) {
-                assert!([&old, &new].iter().any(|table| table.lists[key] == *list), "{key:?}");
-            }
-        }
     }
 }

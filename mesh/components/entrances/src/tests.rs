@@ -119,7 +119,8 @@ impl Node {
 
     fn script(&mut self) -> String {
         let (forwarding, status) = self.step();
-        let chains = Rules::new(&status.list, &forwarding.planes.unwrap(), None).chains("docker0");
+        let chains =
+            Rules::new(&status.list, &forwarding.planes.unwrap(), None, "docker0".into()).chains();
         chains.iter().map(ToString::to_string).collect()
     }
 
@@ -413,7 +414,7 @@ fn a_swarms_port_is_restricted_before_the_planes_serve_it() {
     let planes = PlanesStatus { is_synced: true, has_ipvs: true, ..PlanesStatus::default() };
     let all =
         list::entrances(&planes, &node.cx.snapshot, &Inventory::default(), &mut node.containers);
-    let chains = Rules::new(&all, &planes, None).chains("docker0");
+    let chains = Rules::new(&all, &planes, None, "docker0".into()).chains();
     assert!(chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.contains("8080")));
 }
 

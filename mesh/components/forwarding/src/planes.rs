@@ -7,7 +7,7 @@ mod worker;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     thread::JoinHandle,
     time::Instant,
@@ -49,6 +49,8 @@ struct Desired {
     names: Option<Arc<Names>>,
     allow_lists: Option<AllowLists>,
     engine_ports: Option<EnginePorts>,
+    /// See [`PlaneHandle::count_forbidden`].
+    forbidden: BTreeMap<SocketAddr, u64>,
 }
 
 #[derive(Debug)]
@@ -206,6 +208,11 @@ impl PlaneHandle {
     /// Replaces the ports that belong to this node's containers.
     pub fn set_engine_ports(&self, ports: EnginePorts) {
         self.mailbox.update(|desired| desired.engine_ports = Some(ports));
+    }
+
+    /// Adds TCP clients that the packet filter has kept from the relay to its refusals.
+    pub fn count_forbidden(&self, dialled: SocketAddr, clients: u64) {
+        self.mailbox.update(|desired| *desired.forbidden.entry(dialled).or_default() += clients);
     }
 
     /// Replaces the bans of both planes.

@@ -1,6 +1,10 @@
 //! A service's list of allowed clients, at the ports that Docker serves.
 
-use std::time::{Duration, Instant};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{
@@ -90,8 +94,8 @@ fn the_boot_filter_covers_the_port_and_the_address_that_docker_assigns_anew() ->
     cluster.docker(0, "run -d -p 40000:80 web:blue")?;
     cluster.docker(0, &format!("run -d --name guarded --network open -p 80 {allow} web:green"))?;
     wait_until(PATIENCE, "the filter is stored", || {
-        let stored = std::fs::read_to_string(cluster.file(0, "state/boot-filter.json"))?;
-        let ports = std::fs::read_to_string(cluster.file(0, "state/ports.json"))?;
+        let stored = fs::read_to_string(cluster.file(0, "state/boot-filter.json"))?;
+        let ports = fs::read_to_string(cluster.file(0, "state/ports.json"))?;
         let has_rules = stored.contains("reassigned_ports") && stored.contains("40000");
         Ok((has_rules && ports.contains("guarded")).then_some(()))
     })?;
@@ -149,7 +153,7 @@ fn an_agent_that_missed_a_container_keeps_its_rules_until_docker_answers() -> Re
     cluster.load_images()?;
     let friend = cluster.lab.client("c2")?;
     let read = |cluster: &Cluster, name: &str| -> Result<String> {
-        Ok(std::fs::read_to_string(cluster.file(0, &format!("state/{name}")))?)
+        Ok(fs::read_to_string(cluster.file(0, &format!("state/{name}")))?)
     };
     let stored_with = |cluster: &Cluster, name: &str, port: &str| {
         wait_until(PATIENCE, "the port is stored", || {
@@ -172,7 +176,7 @@ fn an_agent_that_missed_a_container_keeps_its_rules_until_docker_answers() -> Re
     for ports in [earlier.as_str(), "{"] {
         cluster.kill_agent(0)?;
         cluster.engine_mut(0)?.stop()?;
-        std::fs::write(cluster.file(0, "state/ports.json"), ports)?;
+        fs::write(cluster.file(0, "state/ports.json"), ports)?;
         cluster.start_agent(0)?;
         cluster.wait_node_ready(0)?;
         let ready = Instant::now();
@@ -225,4 +229,63 @@ fn labels_refer_to_named_lists_and_their_containers_count_as_users() -> Result<(
     ensure!(cluster.try_cli(0, &remove)?.status.code() == Some(1));
     cluster.docker(1, "rm -f db")?;
     wait_until(PATIENCE, "the list is unused", || cluster.cli(0, &remove).map(|_| Some(())))
+}
+
+/// Holds back long scripts for as long as the file `nft.hold` exists.
+const SLOW_NFT: &str = r#"#!/bin/sh
+PATH=${PATH#*:}
+[ "$*" = "-f -" ] || exec nft "$@"
+script=$(cat)
+while [ ${#script} -gt 20000 ] && [ -e "$0.hold" ]; do touch "$0.waits"; sleep 0.05; done
+printf '%s\n' "$script" | nft -f -
+"#;
+
+#[test]
+fn a_container_that_starts_while_a_long_list_loads_is_restricted() -> Result<()> {
+    let under = ["sh", "-c", r#"PATH=${4%/key}:$PATH exec "$@""#, "sh"].map(str::to_owned);
+    let options = Options::nodes(1).on(Machines::Engines).under(under.into());
+    let cluster = Cluster::start("dinterim", options)?;
+    cluster.load_images()?;
+    let (friend, stranger) = (&cluster.client, &cluster.lab.client("c2")?);
+    let wait_restricted = |port: u16| {
+        let url = format!("http://{}/", cluster.node(0).at(port));
+        let is_served = |client: &portolan_testbed::Node| -> Result<bool> {
+            Ok(client.output(["curl", "-sm0.5", &url])?.status.success())
+        };
+        wait_until(PATIENCE, format!("port {port} serves only the friend"), || {
+            Ok((is_served(friend)? && !is_served(stranger)?).then_some(()))
+        })
+    };
+    cluster.allow(0, "country", &allow_lists::text(&[&friend.ipv4()], 2000))?;
+    cluster.docker(0, "run -d -p 8080:80 -l portolan.allow=@country web:blue")?;
+    wait_restricted(8080)?;
+
+    let [next, nft, hold, waits] =
+        ["next", "nft", "nft.hold", "nft.waits"].map(|it| cluster.file(0, it));
+    fs::write(&hold, "")?;
+    fs::write(&next, SLOW_NFT)?;
+    fs::set_permissions(&next, fs::Permissions::from_mode(0o755))?;
+    fs::rename(next, nft)?;
+    std::thread::scope(|scope| {
+        let list = allow_lists::text(&[&friend.ipv4()], 2001);
+        let cluster = &cluster;
+        let replacement = scope.spawn(move || cluster.try_allow(0, "country", &list, &[]));
+        wait_until(PATIENCE, "the list is loading", || Ok(waits.exists().then_some(())))?;
+        cluster.docker(
+            0,
+            &format!("run -d -p 8081:80 -l portolan.allow={} web:blue", friend.ipv4()),
+        )?;
+        wait_restricted(8081)?;
+        wait_restricted(8080)?;
+        let main = cluster.node(0).run(["nft", "list table inet portolan_docker"])?.stdout;
+        ensure!(!main.contains("8081"), "the load has ended too early");
+        fs::remove_file(&hold)?;
+        replacement.join().map_err(|_| anyhow::anyhow!("the command has panicked"))?.map(drop)
+    })?;
+
+    wait_until(PATIENCE, "the main table has taken over", || {
+        let tables = cluster.node(0).run(["nft", "list tables"])?.stdout;
+        Ok((!tables.contains("portolan_interim")).then_some(()))
+    })?;
+    wait_restricted(8081)
 }

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use portolan_e2e::{
     Cluster, Options, Plane,
-    stream::{both_ends, connect, listen},
+    stream::{both_ends, listen},
 };
 use portolan_testbed::wait_until;
 
@@ -44,21 +44,6 @@ fn an_idle_connection_is_reset_at_both_ends_and_counted() -> Result<()> {
     wait_until(Duration::from_secs(5), "it is counted", || {
         let labels = ["plane=\"ebpf\"", "service=\"raw\""];
         let count = cluster.metric(0, "portolan_plane_idle_timeouts_total", &labels)?;
-        Ok((count >= 1.0).then_some(()))
-    })
-}
-
-#[test]
-fn a_client_who_is_not_on_the_list_is_refused_and_counted() -> Result<()> {
-    let (cluster, _listener, _task) = started("fp-list", "allow: [192.0.2.0/24]")?;
-    let to = cluster.node(0).at(9000);
-    let refused = connect(&cluster.client, to).and_then(|mut stream| Ok(stream.read(&mut [0])?));
-    ensure!(refused.is_err(), "served");
-    let counted = cluster.fast_path_counters(0)?;
-    ensure!(counted.get("to_relay_not_allowed").is_some_and(|n| *n > 0), "{counted:?}");
-    let labels = ["plane=\"relay\"", "reason=\"not_allowed\""];
-    wait_until(Duration::from_secs(5), "it is counted", || {
-        let count = cluster.metric(0, "portolan_plane_refused_total", &labels)?;
         Ok((count >= 1.0).then_some(()))
     })
 }

@@ -4,6 +4,7 @@
 
 use std::{
     fs,
+    net::{SocketAddr, TcpStream},
     time::{Duration, Instant},
 };
 
@@ -12,7 +13,7 @@ use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane, Task,
     allow_lists::text,
     on_both_planes, rows,
-    stream::{echo_servers, is_echoed},
+    stream::{echo_servers, is_echoed, listen},
 };
 use portolan_testbed::{LoadOptions, Node, Protocol, wait_until};
 use serde_json::{Value, json};
@@ -28,6 +29,7 @@ on_both_planes! {
     a_list_opens_ports_on_all_nodes_until_it_is_removed,
     no_replacement_or_reload_refuses_a_client_of_both_versions,
     a_damaged_list_allows_nobody_until_a_member_sends_it,
+    a_forbidden_client_gets_no_handshake_and_is_counted,
 }
 
 struct Scene {
@@ -221,4 +223,51 @@ fn a_node_keeps_the_previous_version_while_no_member_has_the_new_one() -> Result
     scene.cluster.allow(0, "cdn", &text(&[&other], 0))?;
     ensure!(scene.served(1) == [false, true, true]);
     scene.cluster.wait_list_problems(1, &[])
+}
+
+fn a_forbidden_client_gets_no_handshake_and_is_counted(plane: Plane) -> Result<()> {
+    let mut scene = start(plane)?;
+    let (cluster, node) = (&scene.cluster, scene.cluster.node(0));
+    let is_open = |client: &Node, to: SocketAddr| {
+        client.enter(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(200)).is_ok()))
+    };
+    let ports = [node.at(8080), node.at_v6(8080), node.at(9000), node.at_v6(9000)];
+    let wait_open = |client: &Node, expected: bool| {
+        wait_until(
+            PATIENCE,
+            format!("the ports are open to {}: {expected}", client.label()),
+            || {
+                let found =
+                    ports.iter().map(|to| is_open(client, *to)).collect::<Result<Vec<_>>>()?;
+                ensure!(found == [expected; 4], "{found:?}");
+                Ok(Some(()))
+            },
+        )
+    };
+
+    // A short list, a long one, and its replacement.
+    let (client, other) = (&cluster.client, &scene.other);
+    for (friend, stranger, others) in
+        [(other, client, 0), (client, other, 2000), (other, client, 2000)]
+    {
+        let list = text(&[&friend.ipv4(), &friend.ipv6()], others);
+        cluster.try_allow(0, "cdn", &list, &["--force"])?.success()?;
+        wait_open(friend, true)?;
+        wait_open(stranger, false)?;
+    }
+
+    let labels = ["service=\"web\"", "reason=\"not_allowed\""];
+    let refused = || cluster.metric(0, "portolan_plane_refused_total", &labels);
+    let before = refused()?;
+    for to in [node.at(8080), node.at_v6(8080)].repeat(4) {
+        ensure!(!is_open(client, to)?);
+    }
+    wait_until(PATIENCE, "all are counted", || Ok((refused()? >= before + 8.0).then_some(())))?;
+
+    // The next program on the port has no allow list.
+    scene.cluster.agent(0)?.signal(portolan_testbed::Signal::TERM)?;
+    scene.cluster.agent(0)?.wait(PATIENCE)?;
+    let _successor = listen(scene.cluster.node(0), 9000)?;
+    ensure!(is_open(&scene.cluster.client, scene.cluster.node(0).at(9000))?);
+    Ok(())
 }

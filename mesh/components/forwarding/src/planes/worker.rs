@@ -135,8 +135,12 @@ impl Worker {
 
     pub(super) fn run(mut self, mut inbox: Inbox<Desired, Request>) -> Relay {
         while inbox.wait(self.time_until_due()) {
-            let (Desired { snapshot, configure, bans, names, allow_lists, engine_ports }, requests) =
-                inbox.take();
+            let (desired, requests) = inbox.take();
+            let Desired { snapshot, configure, bans, names, allow_lists, engine_ports, forbidden } =
+                desired;
+            for (dialled, clients) in forbidden {
+                self.planes.relay().count_forbidden(dialled, clients);
+            }
             self.bans = bans.or(self.bans);
             let has_new_names = names.is_some();
             self.names = names.or(self.names);

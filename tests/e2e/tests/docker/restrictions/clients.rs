@@ -1,7 +1,7 @@
 //! The cells about outside clients.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, TcpStream},
     time::Duration,
 };
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{
     cells::{Restriction, Way},
-    scene::{Scene, Service, faults, is_served},
+    scene::{REFUSAL_TIMEOUT, Scene, Service, faults, is_served},
 };
 
 /// One way to a service, with an IP version and a protocol.
@@ -54,6 +54,7 @@ pub(super) fn judge(scene: &Scene) -> Result<Vec<String>> {
         let is_enforced = route.service.cell.is_enforced(route.to.is_ipv6())?;
         route.serves(forbidden(route), !is_enforced)
     }));
+    found.extend(faults(&routes, PATIENCE, |route| route.is_hidden_from(&scene.stranger)));
 
     let status = scene.cluster.json(0, &["status"])?;
     for client in [&scene.friend, &scene.stranger, &scene.banned, &scene.listed] {
@@ -101,6 +102,18 @@ impl Route<'_> {
     fn serves(&self, client: &Node, expected: bool) -> Result<()> {
         let got = is_served(&client.path(), self.to, self.protocol, expected)?;
         ensure!(got == expected, "{}: {} is served: {got}", self.name(), client.label());
+        Ok(())
+    }
+
+    /// Checks that a scanner does not list a port with an allow list as open.
+    fn is_hidden_from(&self, scanner: &Node) -> Result<()> {
+        let restriction = self.service.cell.restriction;
+        if self.protocol == Protocol::Tcp
+            && matches!(restriction, Restriction::Allow | Restriction::NamedList)
+        {
+            let handshake = || Ok(TcpStream::connect_timeout(&self.to, REFUSAL_TIMEOUT).is_ok());
+            ensure!(!scanner.enter(handshake)?, "{}: the handshake completes", self.name());
+        }
         Ok(())
     }
 

@@ -10,11 +10,7 @@ use std::{
 use portolan_model::{PortBinding, Protocol, PublishedPort, Service, ServiceView};
 use portolan_plane::AllowLists;
 
-use crate::{
-    knowledge::*,
-    linger::LINGER_PERIOD,
-    tables::{AllowTable, BANS_TABLE},
-};
+use crate::{allow_table::AllowTable, knowledge::*, linger::LINGER_PERIOD, tables::BANS_TABLE};
 
 /// A set of containers, or of ways by which a forbidden client could get in.
 pub(super) type Bits = u8;

@@ -1,0 +1,214 @@
+//! The table that drops the SYNs which the relay's allow lists forbid. The relay sees a client only after its handshake, so
+//! scanners would list the port as open.
+//!
+//! The relay enforces the lists itself, so a rule that may be out of date is left out. The table ends with the agent.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+    time::Duration,
+};
+
+use forwarding::planes::PlaneHandle;
+use portolan_firewall::Family;
+use portolan_model::Protocol;
+use portolan_netfilter::{Chain, Desired, Error, Patch, Set, Table, counters};
+use portolan_plane::AllowLists;
+use tokio::{sync::watch, task::block_in_place, time::sleep};
+
+use crate::{
+    allow_table::{AllowTable, is_long},
+    filter::{Allowed, END_OF_INPUT, EXEMPT, PortMatch, exempt_queries, header},
+    list::{Carrier, Entrance, Role},
+    status::Status,
+};
+
+pub(crate) const TABLE: &str = "inet portolan_relay";
+
+/// The interval at which the refusals are counted.
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait after a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Writes [`TABLE`], and adds its refusals to the relay's.
+pub(crate) struct Handshakes {
+    table: Table,
+    applied: Arc<AllowTable>,
+    /// The last reading of the counters, by their keys.
+    counted: BTreeMap<Vec<u8>, u64>,
+    has_failed: bool,
+    /// The address of the agent's DNS server.
+    resolver: Option<Ipv4Addr>,
+    plane: PlaneHandle,
+}
+
+impl Handshakes {
+    pub(crate) async fn run(
+        mut status: watch::Receiver<Option<Arc<Status>>>,
+        mut lists: watch::Receiver<AllowLists>,
+        resolver: Option<Ipv4Addr>,
+        plane: PlaneHandle,
+    ) {
+        let mut this = Self {
+            table: Table::new(&[TABLE]),
+            applied: Arc::new(AllowTable::named(TABLE, Vec::new(), &AllowLists::default())),
+            counted: BTreeMap::new(),
+            has_failed: false,
+            resolver,
+            plane,
+        };
+        // An agent that has crashed leaves its table.
+        block_in_place(|| this.remove());
+
+        loop {
+            let latest = status.borrow_and_update().clone().unwrap_or_default();
+            let known = lists.borrow_and_update().clone();
+            block_in_place(|| this.update(&latest.list, &known));
+            loop {
+                tokio::select! {
+                    Ok(()) = status.changed() => break,
+                    Ok(()) = lists.changed() => break,
+                    () = sleep(RETRY_DELAY), if this.has_failed => break,
+                    () = sleep(COUNT_INTERVAL), if this.applied.is_needed() => this.count(),
+                    else => return,
+                }
+            }
+        }
+    }
+
+    fn update(&mut self, entrances: &[Entrance], lists: &AllowLists) {
+        let mut ports = restricted_listeners(entrances);
+        let wanted = AllowTable::named(TABLE, chains(&ports, self.resolver), lists);
+        if wanted == *self.applied {
+            self.has_failed = false;
+            return;
+        }
+
+        // The ports whose long lists have to be loaded get their rules in a second step.
+        let is_ready = |name: &String| {
+            lists.get(name).is_none_or(|list| !is_long(list) || self.applied.has_list(name, list))
+        };
+        ports.retain(|port| port.owner.restrictions.allow_lists.iter().all(is_ready));
+        let first = AllowTable::named(TABLE, chains(&ports, self.resolver), lists);
+
+        let written = self.write(first).and_then(|()| self.write(wanted));
+        if let Err(error) = &written {
+            if !self.has_failed {
+                tracing::warn!(%error, "cannot hide restricted ports from scanners; the relay still refuses their clients");
+            }
+            self.remove();
+        }
+        self.has_failed = written.is_err();
+    }
+
+    fn write(&mut self, wanted: AllowTable) -> Result<(), Error> {
+        if wanted == *self.applied {
+            return Ok(());
+        }
+
+        self.count();
+        let patch = wanted.commands_from(&self.applied).map(Patch::Script);
+        let wanted = Arc::new(wanted);
+        let contents = Arc::clone(&wanted);
+        let desired = Desired::replacing(move || {
+            let mut table = contents.definition();
+            table.iter_mut().for_each(|table| table.sets.extend(Family::BOTH.map(refusals)));
+            Vec::from_iter(table)
+        });
+        self.table.write(desired, patch)?;
+        self.applied = wanted;
+        self.count();
+        Ok(())
+    }
+
+    /// Removes the table, which needs no `nft`.
+    fn remove(&mut self) {
+        self.applied = Arc::new(AllowTable::named(TABLE, Vec::new(), &AllowLists::default()));
+        if let Err(error) = self.table.remove() {
+            tracing::warn!("{error}");
+        }
+    }
+
+    /// Tells the relay about the SYNs that were dropped since the last call.
+    fn count(&mut self) {
+        let Ok(now) = counters(TABLE, Family::BOTH.map(|family| refusals(family).name)) else {
+            return;
+        };
+        let before = std::mem::replace(&mut self.counted, now.into_iter().collect());
+        for (key, total) in &self.counted {
+            // A table that was restored counts from zero.
+            let new = total.checked_sub(before.get(key).copied().unwrap_or(0)).unwrap_or(*total);
+            if let Some(dialled) = dialled(key).filter(|_| new > 0) {
+                self.plane.count_forbidden(dialled.into(), new);
+            }
+        }
+    }
+}
+
+impl Drop for Handshakes {
+    fn drop(&mut self) {
+        self.remove();
+    }
+}
+
+/// Returns the relay's TCP ports with an allow list. Those of Swarm's mesh already have a rule, which covers the relay too.
+fn restricted_listeners(all: &[Entrance]) -> Vec<&Entrance> {
+    let port = |entrance: &Entrance| (entrance.family, entrance.address, entrance.port);
+    let restricted = all.iter().filter(|entrance| {
+        entrance.protocol == Protocol::Tcp
+            && entrance.role != Role::Failed
+            && !entrance.owner.restrictions.allow.is_empty()
+    });
+    let of_mesh = restricted.clone().filter(|entrance| entrance.carrier == Carrier::SwarmMesh);
+    let of_mesh: BTreeSet<_> = of_mesh.map(port).collect();
+    let relayed = restricted.filter(|entrance| matches!(entrance.carrier, Carrier::Relay { .. }));
+    relayed.filter(|entrance| !of_mesh.contains(&port(entrance))).collect()
+}
+
+fn chains(ports: &[&Entrance], resolver: Option<Ipv4Addr>) -> Vec<Chain> {
+    if ports.is_empty() {
+        return Vec::new();
+    }
+
+    let mut groups: BTreeMap<Allowed, Vec<&Entrance>> = BTreeMap::new();
+    for port in ports {
+        groups.entry(Allowed::of(&port.owner.restrictions)).or_default().push(port);
+    }
+    let mut rules = vec![
+        "meta l4proto != tcp accept\ntcp flags & (syn | ack) != syn accept".to_owned(),
+        format!("{EXEMPT}\nfib daddr type != local accept\n{}", exempt_queries(resolver)),
+    ];
+    for (allowed, ports) in groups {
+        let matches = PortMatch::of(ports.into_iter());
+        rules.extend(matches.iter().map(|at| at.forbidden(&allowed) + "goto refuse"));
+    }
+
+    let mut refuse = Chain::new(
+        "refuse",
+        Family::BOTH.map(|family| {
+            let (set, ip) = (refusals(family).name, header(family));
+            format!("update @{set} {{ {ip} daddr . tcp dport counter }}")
+        }),
+    );
+    refuse.extend(["drop"]);
+    vec![
+        refuse,
+        Chain::hooked("input", format!("type filter hook input priority {END_OF_INPUT}"), rules),
+    ]
+}
+
+/// Returns the set that counts the dropped SYNs by the address and the port that they were sent to.
+fn refusals(family: Family) -> Set {
+    let address = if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
+    let declaration = format!("type {address} . inet_service; size 65535; flags dynamic");
+    Set::empty(format!("refused_{}", header(family)), declaration)
+}
+
+/// Returns the address and the port in a key of such a set. The kernel pads the port to four bytes.
+fn dialled(key: &[u8]) -> Option<(IpAddr, u16)> {
+    let (address, [high, low, ..]) = key.split_last_chunk::<4>()?;
+    let v4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
+    let address = v4.or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from)).ok()?;
+    Some((address, u16::from_be_bytes([*high, *low])))
+}
