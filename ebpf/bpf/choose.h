@@ -96,15 +96,15 @@ __noinline int is_listed(const struct frontend *frontend, const struct address *
 	if (look_up(&key, frontend->list ? frontend->list : frontend->id) == version)
 		return 1;
 
+	struct allow_key of_pair = {.length = 160};
 	__u32 index = frontend->flags >> FRONTEND_SHARED_SHIFT;
 #pragma nounroll
 	for (int i = 0; i < MAX_SHARED_LISTS && index; i++) {
-		__u32 value = look_up(&key, SHARED_LISTS + index);
-		if (!(value >> PAIR_SHIFT))
-			return value == version;
-		if (look_up(&key, SHARED_LISTS + (value >> PAIR_SHIFT)) == version)
+		__u32 pair = look_up(&of_pair, SHARED_LISTS + index);
+		__u32 first = pair >> PAIR_SHIFT;
+		if (look_up(&key, SHARED_LISTS + (first ? first : index)) == version)
 			return 1;
-		index = value & ((1 << PAIR_SHIFT) - 1);
+		index = first ? pair & ((1 << PAIR_SHIFT) - 1) : 0;
 	}
 	return 0;
 }

@@ -10,7 +10,12 @@
 //!
 //! A list never changes: its replacement is written in full before one update of the frontend switches to it.
 
-use std::{collections::BTreeMap, net::Ipv6Addr, ops::Range, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv6Addr},
+    ops::Range,
+    sync::Arc,
+};
 
 use aya::maps::lpm_trie::Key;
 use ipnetwork::IpNetwork;
@@ -76,8 +81,7 @@ impl Content {
             Self::Clients(clients) => entries(clients),
             Self::Pair { first, rest } => {
                 let value = (first - SHARED_LISTS) << PAIR_SHIFT | (rest - SHARED_LISTS);
-                let everyone = IpNetwork::new(Ipv6Addr::UNSPECIFIED.into(), 0);
-                everyone.into_iter().map(|everyone| (everyone, value)).collect()
+                Entries::from([(IpAddr::V6(Ipv6Addr::UNSPECIFIED).into(), value)])
             }
         }
     }

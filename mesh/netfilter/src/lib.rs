@@ -33,7 +33,10 @@ pub use crate::{
         SetChange, comments, counters,
         maps::{MapElement, MapReader},
     },
-    nft::{BLOCK_LISTS_TABLE, apply, check, has_nft_of_node, libraries_of_nft, remove_own_tables},
+    nft::{
+        BLOCK_LISTS_TABLE, RELAY_TABLE, apply, check, has_nft_of_node, libraries_of_nft,
+        remove_own_tables,
+    },
     run::Error,
     syntax::{list, removal},
     table::{Desired, Patch, Table, keeper::Keeper},

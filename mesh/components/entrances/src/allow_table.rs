@@ -49,13 +49,6 @@ impl AllowTable {
         !self.chains.is_empty()
     }
 
-    /// Returns true if the table has a list in this version.
-    pub(crate) fn has_list(&self, name: &str, list: &Arc<Clients>) -> bool {
-        self.lists
-            .iter()
-            .any(|((_, known), clients)| known == name && clients.as_ref() == Some(list))
-    }
-
     pub(crate) fn has_long_lists(&self) -> bool {
         self.lists.values().flatten().any(|list| is_long(list))
     }

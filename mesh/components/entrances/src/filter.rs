@@ -114,14 +114,22 @@ impl Rules {
         rules
     }
 
-    /// Returns the rules that `earlier` lacks. A port that has an allow list there gets no rule with named lists, because
-    /// those may still be empty.
-    pub(crate) fn less(&self, earlier: &Self) -> Self {
+    /// Returns the rules that `earlier` lacks. Those with long lists would refuse allowed clients at first, so only ports that
+    /// are certainly new get them. None are if `earlier` is not `is_whole`.
+    pub(crate) fn less(
+        &self,
+        earlier: &Self,
+        is_whole: bool,
+        is_long: impl Fn(&String) -> bool,
+    ) -> Self {
         let mut groups = self.groups.clone();
         for ((action, destination), ports) in &mut groups {
-            let names_lists = action.allowed().is_some_and(|allowed| !allowed.lists.is_empty());
+            let has_long_list = action.allowed().is_some_and(|it| it.lists.iter().any(&is_long));
+            if has_long_list && !is_whole {
+                ports.clear();
+            }
             let covering = earlier.groups.iter().filter(|((other, at), _)| {
-                at == destination && (other == action || names_lists && other.allowed().is_some())
+                at == destination && (other == action || has_long_list && other.allowed().is_some())
             });
             for (_, covered) in covering {
                 ports.retain(|port| !covered.contains(port));
@@ -172,6 +180,7 @@ impl Rules {
                 );
             }
         }
+        let queries = self.resolver.map(|ip| format!("ip daddr {ip} th dport 53 accept\n"));
         let chains = [
             // This hook comes after connection tracking, and before Docker replaces the destination.
             (
@@ -179,7 +188,7 @@ impl Rules {
                 "prerouting priority mangle".to_owned(),
                 format!(
                     "{EXEMPT}\nct state established,related accept\nfib daddr type != local accept\n{}",
-                    exempt_queries(self.resolver)
+                    queries.unwrap_or_default()
                 ),
                 prerouting,
             ),
@@ -220,11 +229,6 @@ impl Rules {
         }
         chains
     }
-}
-
-/// Returns the rule that keeps the allow list of a published port 53 away from the agent's DNS server.
-pub(crate) fn exempt_queries(resolver: Option<Ipv4Addr>) -> String {
-    resolver.map(|ip| format!("ip daddr {ip} th dport 53 accept\n")).unwrap_or_default()
 }
 
 fn ports_of(all: &[Entrance], carrier: Carrier) -> BTreeSet<(Destination, u16)> {

@@ -1,11 +1,12 @@
 //! The table that drops the SYNs which the relay's allow lists forbid. The relay sees a client only after its handshake, so
 //! scanners would list the port as open.
 //!
-//! The relay enforces the lists itself, so a rule that may be out of date is left out. The table ends with the agent.
+//! The relay enforces the lists itself, and an outdated rule would delay allowed clients. So the agent removes the table while
+//! a long list loads, after a failure, and when it stops.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -13,18 +14,17 @@ use std::{
 use forwarding::planes::PlaneHandle;
 use portolan_firewall::Family;
 use portolan_model::Protocol;
-use portolan_netfilter::{Chain, Desired, Error, Patch, Set, Table, counters};
+use portolan_netfilter::{
+    Chain, Desired, Error, Patch, RELAY_TABLE as TABLE, Set, Table, counters,
+};
 use portolan_plane::AllowLists;
 use tokio::{sync::watch, task::block_in_place, time::sleep};
 
 use crate::{
-    allow_table::{AllowTable, is_long},
-    filter::{Allowed, END_OF_INPUT, EXEMPT, PortMatch, exempt_queries, header},
+    allow_table::AllowTable,
+    filter::{Allowed, END_OF_INPUT, EXEMPT, PortMatch, header},
     list::{Carrier, Entrance, Role},
-    status::Status,
 };
-
-pub(crate) const TABLE: &str = "inet portolan_relay";
 
 /// The interval at which the refusals are counted.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,16 +38,13 @@ pub(crate) struct Handshakes {
     /// The last reading of the counters, by their keys.
     counted: BTreeMap<Vec<u8>, u64>,
     has_failed: bool,
-    /// The address of the agent's DNS server.
-    resolver: Option<Ipv4Addr>,
     plane: PlaneHandle,
 }
 
 impl Handshakes {
     pub(crate) async fn run(
-        mut status: watch::Receiver<Option<Arc<Status>>>,
+        mut listeners: watch::Receiver<Vec<Entrance>>,
         mut lists: watch::Receiver<AllowLists>,
-        resolver: Option<Ipv4Addr>,
         plane: PlaneHandle,
     ) {
         let mut this = Self {
@@ -55,19 +52,18 @@ impl Handshakes {
             applied: Arc::new(AllowTable::named(TABLE, Vec::new(), &AllowLists::default())),
             counted: BTreeMap::new(),
             has_failed: false,
-            resolver,
             plane,
         };
         // An agent that has crashed leaves its table.
         block_in_place(|| this.remove());
 
         loop {
-            let latest = status.borrow_and_update().clone().unwrap_or_default();
+            let latest = listeners.borrow_and_update().clone();
             let known = lists.borrow_and_update().clone();
-            block_in_place(|| this.update(&latest.list, &known));
+            block_in_place(|| this.update(&latest, &known));
             loop {
                 tokio::select! {
-                    Ok(()) = status.changed() => break,
+                    Ok(()) = listeners.changed() => break,
                     Ok(()) = lists.changed() => break,
                     () = sleep(RETRY_DELAY), if this.has_failed => break,
                     () = sleep(COUNT_INTERVAL), if this.applied.is_needed() => this.count(),
@@ -77,22 +73,13 @@ impl Handshakes {
         }
     }
 
-    fn update(&mut self, entrances: &[Entrance], lists: &AllowLists) {
-        let mut ports = restricted_listeners(entrances);
-        let wanted = AllowTable::named(TABLE, chains(&ports, self.resolver), lists);
-        if wanted == *self.applied {
-            self.has_failed = false;
-            return;
+    fn update(&mut self, listeners: &[Entrance], lists: &AllowLists) {
+        let wanted = AllowTable::named(TABLE, chains(listeners), lists);
+        if wanted.without_long_lists(Some(&self.applied)).is_some() {
+            self.count();
+            self.remove();
         }
-
-        // The ports whose long lists have to be loaded get their rules in a second step.
-        let is_ready = |name: &String| {
-            lists.get(name).is_none_or(|list| !is_long(list) || self.applied.has_list(name, list))
-        };
-        ports.retain(|port| port.owner.restrictions.allow_lists.iter().all(is_ready));
-        let first = AllowTable::named(TABLE, chains(&ports, self.resolver), lists);
-
-        let written = self.write(first).and_then(|()| self.write(wanted));
+        let written = self.write(wanted);
         if let Err(error) = &written {
             if !self.has_failed {
                 tracing::warn!(%error, "cannot hide restricted ports from scanners; the relay still refuses their clients");
@@ -153,7 +140,7 @@ impl Drop for Handshakes {
 }
 
 /// Returns the relay's TCP ports with an allow list. Those of Swarm's mesh already have a rule, which covers the relay too.
-fn restricted_listeners(all: &[Entrance]) -> Vec<&Entrance> {
+pub(crate) fn restricted_listeners(all: &[Entrance]) -> Vec<Entrance> {
     let port = |entrance: &Entrance| (entrance.family, entrance.address, entrance.port);
     let restricted = all.iter().filter(|entrance| {
         entrance.protocol == Protocol::Tcp
@@ -163,10 +150,10 @@ fn restricted_listeners(all: &[Entrance]) -> Vec<&Entrance> {
     let of_mesh = restricted.clone().filter(|entrance| entrance.carrier == Carrier::SwarmMesh);
     let of_mesh: BTreeSet<_> = of_mesh.map(port).collect();
     let relayed = restricted.filter(|entrance| matches!(entrance.carrier, Carrier::Relay { .. }));
-    relayed.filter(|entrance| !of_mesh.contains(&port(entrance))).collect()
+    relayed.filter(|entrance| !of_mesh.contains(&port(entrance))).cloned().collect()
 }
 
-fn chains(ports: &[&Entrance], resolver: Option<Ipv4Addr>) -> Vec<Chain> {
+fn chains(ports: &[Entrance]) -> Vec<Chain> {
     if ports.is_empty() {
         return Vec::new();
     }
@@ -177,7 +164,9 @@ fn chains(ports: &[&Entrance], resolver: Option<Ipv4Addr>) -> Vec<Chain> {
     }
     let mut rules = vec![
         "meta l4proto != tcp accept\ntcp flags & (syn | ack) != syn accept".to_owned(),
-        format!("{EXEMPT}\nfib daddr type != local accept\n{}", exempt_queries(resolver)),
+        format!("{EXEMPT}\nfib daddr type != local accept"),
+        // The agent, Podman and libvirt have DNS servers for the guests of bridges, beside a published port 53.
+        "tcp dport 53 meta iifkind \"bridge\" accept".to_owned(),
     ];
     for (allowed, ports) in groups {
         let matches = PortMatch::of(ports.into_iter());

@@ -117,6 +117,8 @@ pub(crate) struct Decision {
     pub entrances: Vec<Entrance>,
     /// The rules for those entrances, which are a part of `closed`.
     pub rules: Rules,
+    /// True if `closed` has allow lists of an earlier agent too.
+    pub has_inherited: bool,
     pub containers: Containers,
     /// `None` if the tables must not be touched.
     pub closed: Option<Closed>,
@@ -260,7 +262,14 @@ impl Knowledge {
             });
         self.ports.has_boot_filter |=
             closed.as_ref().is_some_and(|closed| *closed != Closed::default());
-        Decision { entrances, rules, containers: self.effective_containers(seen), closed }
+        let has_inherited = self.inherited.as_ref().is_none_or(|it| !it.allow.is_empty());
+        Decision {
+            entrances,
+            rules,
+            has_inherited,
+            containers: self.effective_containers(seen),
+            closed,
+        }
     }
 
     /// A node without any trace of an engine has no containers to wait for.

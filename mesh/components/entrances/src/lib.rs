@@ -52,7 +52,7 @@ use forwarding::{
 };
 use portolan_docker::{EngineLink, EngineView};
 use portolan_model::Snapshot;
-use portolan_netfilter::Table;
+use portolan_netfilter::{RELAY_TABLE, Table};
 use portolan_overlay::{ForeignBridge, foreign_bridges};
 use portolan_plane::{AllowLists, EnginePorts};
 use sandboxes::{Inventory, Sandboxes};
@@ -67,6 +67,7 @@ use filter::Rules;
 use handshakes::Handshakes;
 use interim::Interim;
 use knowledge::{Containers, Decision, Found, Knowledge, Observed};
+use list::Entrance;
 use tables::{Filter, FilterState};
 
 pub use allow_table::{AllowTable, TABLE};
@@ -129,6 +130,7 @@ impl Entrances {
             file,
             status: watch::Sender::new(None),
             closed: watch::Sender::new(None),
+            listeners: watch::Sender::default(),
         };
         let entrances = Self {
             status: follower.status.subscribe(),
@@ -139,9 +141,8 @@ impl Entrances {
         // After a boot, the planes must not bind a port before the engine has started its container.
         follower.leave_engine_ports();
         tasks.add_endless(TASK, writer);
-        let (status, lists) = (entrances.status.clone(), named_lists.lists());
-        let (resolver, plane) = (inputs.config.dns_address, forwarding.plane.clone());
-        tasks.add_endless(TASK, Handshakes::run(status, lists, resolver, plane));
+        let (listeners, plane) = (follower.listeners.subscribe(), forwarding.plane.clone());
+        tasks.add_endless(TASK, Handshakes::run(listeners, named_lists.lists(), plane));
         tasks.add_endless(TASK, follower.run(Filter::new()));
         entrances
     }
@@ -149,7 +150,7 @@ impl Entrances {
 
 /// Removes the component's tables and file. Call this after [`TASK`] has ended.
 pub fn clean(state_dir: &Path) -> Result<(), String> {
-    let tables = Table::new(&[TABLE, interim::TABLE, handshakes::TABLE]).remove();
+    let tables = Table::new(&[TABLE, interim::TABLE, RELAY_TABLE]).remove();
     tables.map_err(|error| error.to_string()).and(cache::remove(&state_dir.join(FILE)))
 }
 
@@ -191,6 +192,8 @@ struct Follower {
     file: watch::Sender<ContainerPorts>,
     status: watch::Sender<Option<Arc<Status>>>,
     closed: watch::Sender<Option<Arc<Closed>>>,
+    /// The ports for [`Handshakes`].
+    listeners: watch::Sender<Vec<Entrance>>,
 }
 
 /// A decision, with the inputs that the status needs too.
@@ -217,7 +220,7 @@ impl Follower {
     /// Decides, writes the packet filter and publishes the result. Returns false if there is a later decision by then.
     fn update(&mut self, filter: &mut Filter) -> bool {
         let Look { snapshot, inventory, have_planes_started, decision } = self.look();
-        let Decision { entrances, rules, containers, closed } = decision;
+        let Decision { entrances, rules, has_inherited, containers, closed } = decision;
         let lists = self.lists.borrow_and_update().clone();
         let mut is_current = true;
         if let Some(closed) = closed {
@@ -234,7 +237,7 @@ impl Follower {
                 FilterState::Current | FilterState::Inherited => Ok(()),
             };
             if result.is_ok() {
-                self.interim.follow(rules, is_current);
+                self.interim.follow((!has_inherited).then_some(rules), is_current);
             }
             self.named_lists.confirm_filter(lists, result);
         }
@@ -260,7 +263,7 @@ impl Follower {
         is_current
     }
 
-    /// Runs the write of `loading` on another thread, and restricts new ports meanwhile. Returns false if it has decided again.
+    /// Runs `write` on another thread, and restricts the ports that `loading` lacks. Returns false if the inputs changed meanwhile.
     fn cover_during(&mut self, loading: &Rules, write: impl FnOnce() + Send) -> bool {
         let (is_writing, has_ended) = mpsc::channel::<()>();
         let (mut later, mut is_covered) = (None, false);
@@ -329,6 +332,7 @@ impl Follower {
         if let Some(closed) = &decision.closed {
             publish(&self.closed, Some(Arc::new(closed.clone())));
         }
+        publish(&self.listeners, handshakes::restricted_listeners(&decision.entrances));
         Look { snapshot, inventory, have_planes_started, decision }
     }
 

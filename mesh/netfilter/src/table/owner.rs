@@ -15,7 +15,7 @@ use super::{
     namespace::Namespace,
 };
 use crate::{
-    BLOCK_LISTS_TABLE, Definition, Error,
+    BLOCK_LISTS_TABLE, Definition, Error, RELAY_TABLE,
     netlink::{
         self,
         contents::{self, Contents},
@@ -239,7 +239,7 @@ impl Owner {
 
     /// Returns true if `nft` may need seconds for the table.
     pub(super) fn is_long(&self) -> bool {
-        self.names == [BLOCK_LISTS_TABLE]
+        self.names == [BLOCK_LISTS_TABLE] || self.names == [RELAY_TABLE]
     }
 
     /// Runs a function in the table's namespace. Returns `None` if that has ended.

@@ -244,8 +244,9 @@ printf '%s\n' "$script" | nft -f -
 fn a_container_that_starts_while_a_long_list_loads_is_restricted() -> Result<()> {
     let under = ["sh", "-c", r#"PATH=${4%/key}:$PATH exec "$@""#, "sh"].map(str::to_owned);
     let options = Options::nodes(1).on(Machines::Engines).under(under.into());
-    let cluster = Cluster::start("dinterim", options)?;
+    let mut cluster = Cluster::start("dinterim", options)?;
     cluster.load_images()?;
+    let agent = cluster.agent(0)?.pid().to_string();
     let (friend, stranger) = (&cluster.client, &cluster.lab.client("c2")?);
     let wait_restricted = |port: u16| {
         let url = format!("http://{}/", cluster.node(0).at(port));
@@ -287,5 +288,16 @@ fn a_container_that_starts_while_a_long_list_loads_is_restricted() -> Result<()>
         let tables = cluster.node(0).run(["nft", "list tables"])?.stdout;
         Ok((!tables.contains("portolan_interim")).then_some(()))
     })?;
-    wait_restricted(8081)
+    wait_restricted(8081)?;
+
+    // A new agent loads the list again, and the earlier table serves the friend meanwhile.
+    fs::remove_file(&waits)?;
+    fs::write(&hold, "")?;
+    cluster.node(0).run(["sh", "-c", &format!("kill -HUP {agent}")])?;
+    wait_until(PATIENCE, "the list is loading", || Ok(waits.exists().then_some(())))?;
+    cluster
+        .docker(0, &format!("run -d -p 8082:80 -l portolan.allow={} web:blue", friend.ipv4()))?;
+    let served = [8082, 8081, 8080].into_iter().try_for_each(wait_restricted);
+    fs::remove_file(&hold)?;
+    served
 }
