@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     env, fs,
     net::IpAddr,
-    os::unix::fs::PermissionsExt,
+    os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -98,7 +98,10 @@ impl World {
         for node in 0..NODES {
             self.boot(state, node)?;
             if self.setup.small_disks {
-                self.bare.disks.push(SmallDisk::mount(&self.cluster.file(node, "state"), "8m")?);
+                // A reboot moves the state directory, so that cannot be the mount point.
+                let disk = self.folder.path().join(format!("disk{node}"));
+                self.bare.disks.push(SmallDisk::mount(&disk, "8m")?);
+                symlink(disk, self.cluster.file(node, "state"))?;
             }
             if self.setup.previous.contains(&node) {
                 let previous = env::var_os("PORTOLAN_PREVIOUS")
