@@ -4,7 +4,6 @@
 
 use std::{
     fs,
-    net::{SocketAddr, TcpStream},
     time::{Duration, Instant},
 };
 
@@ -13,7 +12,7 @@ use portolan_e2e::{
     Cluster, Options, PATIENCE, Plane, Task,
     allow_lists::text,
     on_both_planes, rows,
-    stream::{echo_servers, is_echoed, listen},
+    stream::{connect, echo_servers, is_echoed, is_silent, listen},
 };
 use portolan_testbed::{LoadOptions, Node, Protocol, wait_until};
 use serde_json::{Value, json};
@@ -228,9 +227,6 @@ fn a_node_keeps_the_previous_version_while_no_member_has_the_new_one() -> Result
 fn a_forbidden_client_gets_no_handshake_and_is_counted(plane: Plane) -> Result<()> {
     let mut scene = start(plane)?;
     let (cluster, node) = (&scene.cluster, scene.cluster.node(0));
-    let is_open = |client: &Node, to: SocketAddr| {
-        client.enter(|| Ok(TcpStream::connect_timeout(&to, Duration::from_millis(200)).is_ok()))
-    };
     let ports = [node.at(8080), node.at_v6(8080), node.at(9000), node.at_v6(9000)];
     let wait_open = |client: &Node, expected: bool| {
         wait_until(
@@ -238,8 +234,8 @@ fn a_forbidden_client_gets_no_handshake_and_is_counted(plane: Plane) -> Result<(
             format!("the ports are open to {}: {expected}", client.label()),
             || {
                 let found =
-                    ports.iter().map(|to| is_open(client, *to)).collect::<Result<Vec<_>>>()?;
-                ensure!(found == [expected; 4], "{found:?}");
+                    ports.iter().map(|to| is_silent(client, *to)).collect::<Result<Vec<_>>>()?;
+                ensure!(found == [!expected; 4], "{found:?}");
                 Ok(Some(()))
             },
         )
@@ -260,7 +256,7 @@ fn a_forbidden_client_gets_no_handshake_and_is_counted(plane: Plane) -> Result<(
     let refused = || cluster.metric(0, "portolan_plane_refused_total", &labels);
     let before = refused()?;
     for to in [node.at(8080), node.at_v6(8080)].repeat(4) {
-        ensure!(!is_open(client, to)?);
+        ensure!(is_silent(client, to)?);
     }
     wait_until(PATIENCE, "all are counted", || Ok((refused()? >= before + 8.0).then_some(())))?;
 
@@ -268,6 +264,5 @@ fn a_forbidden_client_gets_no_handshake_and_is_counted(plane: Plane) -> Result<(
     scene.cluster.agent(0)?.signal(portolan_testbed::Signal::TERM)?;
     scene.cluster.agent(0)?.wait(PATIENCE)?;
     let _successor = listen(scene.cluster.node(0), 9000)?;
-    ensure!(is_open(&scene.cluster.client, scene.cluster.node(0).at(9000))?);
-    Ok(())
+    connect(&scene.cluster.client, scene.cluster.node(0).at(9000)).map(drop)
 }

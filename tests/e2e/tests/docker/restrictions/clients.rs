@@ -1,18 +1,18 @@
 //! The cells about outside clients.
 
 use std::{
-    net::{IpAddr, SocketAddr, TcpStream},
+    net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
-use portolan_e2e::{PATIENCE, rows};
+use portolan_e2e::{PATIENCE, rows, stream::is_silent};
 use portolan_testbed::{Node, Protocol, wait_until};
 use serde_json::Value;
 
 use super::{
     cells::{Restriction, Way},
-    scene::{REFUSAL_TIMEOUT, Scene, Service, faults, is_served},
+    scene::{Scene, Service, faults, is_served},
 };
 
 /// One way to a service, with an IP version and a protocol.
@@ -111,8 +111,7 @@ impl Route<'_> {
         if self.protocol == Protocol::Tcp
             && matches!(restriction, Restriction::Allow | Restriction::NamedList)
         {
-            let handshake = || Ok(TcpStream::connect_timeout(&self.to, REFUSAL_TIMEOUT).is_ok());
-            ensure!(!scanner.enter(handshake)?, "{}: the handshake completes", self.name());
+            ensure!(is_silent(scanner, self.to)?, "{}: the port answers", self.name());
         }
         Ok(())
     }

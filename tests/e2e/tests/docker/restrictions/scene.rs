@@ -23,7 +23,7 @@ use super::cells::{Cell, Declaration, Restriction, Way};
 
 /// The wait for an answer that should come, and for one that should not.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-pub(super) const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first port of the cells, and that of those behind the gate. A cell adds twice its number, so no two form a range.
 const FIRST_PORT: u16 = 8100;
 const FIRST_GATED_PORT: u16 = 8300;
