@@ -2,6 +2,9 @@
 
 use std::fmt;
 
+/// The most elements in a set that `nft` loads in a few milliseconds.
+pub const MAX_SHORT_SET: usize = 1000;
+
 /// The contents of one table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Definition {
@@ -189,7 +192,7 @@ impl Set {
         self.declaration.contains("dynamic")
     }
 
-    fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         if self.declaration.contains(" : ") { "map" } else { "set" }
     }
 }

@@ -25,7 +25,7 @@ mod watch;
 
 pub use crate::{
     chains::{docker_user::UserChain, exceptions::Exceptions},
-    definition::{Chain, Definition, Object, Set},
+    definition::{Chain, Definition, MAX_SHORT_SET, Object, Set},
     fingerprint::fingerprint,
     firewalld::{FIREWALLD_TABLE, UNLOCK_FIREWALLD, is_firewalld_locked},
     listing::{ListedRange, list_chains, list_ranges, parse_chains},

@@ -48,15 +48,18 @@ impl Table {
         self.0.write(desired, patch)
     }
 
-    /// Replaces the tables, unless these definitions were the last ones. A table without a definition is removed.
+    /// Replaces the tables, unless these definitions were the last ones. A table without a definition is removed. Long
+    /// sets are not loaded again if they stay the same.
     ///
     /// # Errors
     /// The last contents stay the desired ones.
     pub fn replace(&self, tables: Vec<Definition>) -> Result<(), Error> {
-        if self.0.has_definitions(&tables) {
+        let last = self.0.definitions();
+        if last.as_ref() == Some(&tables) {
             return Ok(());
         }
-        self.write(Desired::replacing(move || tables.clone()), None)
+        let patch = last.and_then(|last| Patch::around_long_sets(&last, &tables));
+        self.write(Desired::replacing(move || tables.clone()), patch)
     }
 
     /// Removes the tables. This needs no `nft`.

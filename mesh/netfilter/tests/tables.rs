@@ -289,3 +289,54 @@ fn a_table_in_a_container_is_restored_until_that_ends() -> Result<()> {
         Ok(())
     })
 }
+
+/// Each version has a long set, and differs from the others in its short set, its map, its rules or a second table.
+#[test]
+fn a_replacement_keeps_a_long_set_and_leads_to_the_same_tables() -> Result<()> {
+    let version = |bits: u8| {
+        let has = |bit: u8| bits >> bit & 1 != 0;
+        let long = (0..1500).map(|at| Ipv4Addr::from_bits(0x6440_0000 + 2 * at));
+        let mut sets = vec![
+            Set::new("long", "typeof ip saddr; flags interval", long),
+            Set::map("there", "ip daddr : meta mark", [(format!("192.0.2.{bits}"), 7)]),
+        ];
+        let mut rules = vec!["ip saddr @long meta mark set ip daddr map @there"];
+        if has(0) {
+            sets.push(Set::new("short", "typeof ip saddr", ["192.0.2.1"]));
+            rules.push("ip saddr @short drop");
+        }
+        let input = Chain::hooked("input", "type filter hook input priority 0", rules);
+        let mut tables = vec![Definition::new(NAME, sets, vec![input])];
+        tables.extend(
+            has(1).then(|| Definition::new("ip u", vec![], vec![Chain::new("a", ["drop"])])),
+        );
+        tables
+    };
+    on_node(|node, keeper| {
+        let table = Table::new(&[NAME, "ip u"]);
+        let ruleset =
+            |option| Ok::<_, anyhow::Error>(node.run(["nft", option, "list ruleset"])?.stdout);
+        let lines = || -> Result<Vec<String>> {
+            let mut lines: Vec<_> = ruleset("-s")?.lines().map(str::to_owned).collect();
+            lines.sort();
+            Ok(lines)
+        };
+        for (from, to) in (0..4).flat_map(|from| (0..4).map(move |to| (from, to))) {
+            table.remove()?;
+            table.replace(version(to))?;
+            let expected = lines()?;
+
+            table.replace(version(from))?;
+            let instance = || {
+                Ok::<_, anyhow::Error>(
+                    ruleset("-a")?.lines().find(|line| line.contains(NAME)).map(str::to_owned),
+                )
+            };
+            let before = instance()?;
+            table.replace(version(to))?;
+            assert_eq!((instance()?, lines()?), (before, expected), "{from} to {to}");
+            assert!(keeper.differences().is_empty());
+        }
+        Ok(())
+    })
+}

@@ -6,16 +6,13 @@ use std::{
 };
 
 use portolan_firewall::Family;
-use portolan_netfilter::{Chain, Definition, Patch, Set};
+use portolan_netfilter::{Chain, Definition, MAX_SHORT_SET, Patch, Set};
 use portolan_plane::{AllowLists, Clients};
 
 use crate::filter::{header, list_prefix};
 
 /// The table with the allow lists of Docker's ports.
 pub const TABLE: &str = "inet portolan_docker";
-
-/// The most ranges in a list that `nft` loads in a few milliseconds.
-const MAX_SHORT_LIST: usize = 1000;
 
 /// The contents of [`TABLE`], or of another table with allow lists.
 #[derive(Debug, PartialEq, Eq)]
@@ -91,7 +88,7 @@ impl AllowTable {
 
 /// Returns true if `nft` may need seconds to load a list.
 pub(crate) fn is_long(list: &Clients) -> bool {
-    list.ranges().nth(MAX_SHORT_LIST).is_some()
+    list.ranges().nth(MAX_SHORT_SET).is_some()
 }
 
 /// Returns the set with a list's clients of one IP version.

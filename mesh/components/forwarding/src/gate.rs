@@ -129,7 +129,9 @@ impl Gate {
         };
         let (mut entrances, mut frontends) = (BTreeMap::new(), BTreeSet::new());
         let mut admissions = Admissions::default();
-        let is_always_needed = has_clients_for_the_kernel(node);
+        let has_vpn = has_vpn_clients(node);
+        let is_always_needed =
+            has_vpn || node.cards.values().any(|card| card.forwards() && card.has_containers);
         for (frontend, spec) in planes.desired_state() {
             let address = match frontend.address {
                 FrontendAddress::Node => None,
@@ -142,7 +144,10 @@ impl Gate {
             let allowed = planes.allowed(&spec.service).map(Arc::as_ref);
             // The kernel puts fragments together if they arrive out of order, and the relay would not get them.
             let has_fragments = frontend.protocol == Protocol::Udp && verdict.relay_is_shut;
-            for (part, admitted) in admissions.of(&verdict, port, allowed, node).enumerate() {
+            let needs_all = has_fragments || has_vpn;
+            for (part, admitted) in
+                admissions.of(&verdict, port, allowed, needs_all, node).enumerate()
+            {
                 let Admitted { clients, screened, is_needed } = admitted;
                 let is_needed = is_needed || is_always_needed || has_fragments;
                 let groups = [(clients, false)].into_iter().filter(|_| is_needed);
@@ -324,18 +329,21 @@ impl Gate {
 }
 
 impl<'a> Admissions<'a> {
-    /// Returns the result for a service's own entries, and then those for its shared sets.
+    /// Returns the result for a service's own entries, and then those for its shared sets. Those are long, so unless
+    /// the gate `needs_all` clients, they keep only containers and the clients that the firewall has to judge.
     fn of(
         &mut self,
         verdict: &Arc<Verdict>,
         port: Port,
         allowed: Option<&'a Allowed>,
+        needs_all: bool,
         node: &NodeNetwork,
     ) -> impl Iterator<Item = Admitted> {
         let own = allowed.map(|allowed| &allowed.own);
         let entry = self.own.entry((Arc::as_ptr(verdict), port, own));
         let of_own = entry.or_insert_with(|| admit(verdict, port, own, node)).clone();
 
+        let port = Port { is_partial: port.is_partial || !needs_all, ..port };
         let shared = allowed.into_iter().flat_map(|allowed| &allowed.shared);
         let of_shared: Vec<_> =
             shared.map(|set| self.of_shared(verdict, port, set, node)).collect();
@@ -404,12 +412,10 @@ fn forget(gate: &BTreeSet<IpNetwork>, is_gone: impl Fn(u16) -> bool) {
     }
 }
 
-/// Returns true if the fast path leaves containers or clients of a VPN to the kernel, which forwards their packets.
-fn has_clients_for_the_kernel(node: &NodeNetwork) -> bool {
+/// Returns true if the fast path leaves clients of a VPN to the kernel, which forwards their packets. It leaves containers too.
+fn has_vpn_clients(node: &NodeNetwork) -> bool {
     let mut forwarding = node.cards.iter().filter(|(_, interface)| interface.forwards());
-    forwarding.any(|(name, interface)| {
-        node.forwards_ipsec || interface.has_containers || node.without_ethernet.contains(name)
-    })
+    forwarding.any(|(name, _)| node.forwards_ipsec || node.without_ethernet.contains(name))
 }
 
 /// Returns the node's addresses that clients can dial.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{Chain, Definition, Set, SetChange};
+use crate::{Chain, Definition, MAX_SHORT_SET, Set, SetChange, syntax::removal};
 
 /// The contents that a [`crate::Table`] should have. A function returns their definitions, because a later restoration must not
 /// bring back what has ended meanwhile, such as a ban or a link.
@@ -58,12 +58,39 @@ impl Patch {
     /// Returns the commands that create or refill one set. With `add element`, `nft` would first read all other sets.
     pub fn set_commands(table: &str, set: &Set) -> String {
         let Set { name, declaration, elements } = set;
-        let add = format!("add set {table} {name} {{ {declaration};");
-        let emptied = format!("{add} }}\nflush set {table} {name}\n");
+        let kind = set.kind();
+        let add = format!("add {kind} {table} {name} {{ {declaration};");
+        let emptied = format!("{add} }}\nflush {kind} {table} {name}\n");
         if elements.is_empty() {
             return emptied;
         }
         format!("{emptied}{add} elements = {{ {} }} }}\n", elements.join(", "))
+    }
+
+    /// Returns a patch that replaces tables apart from the long sets that stay the same, or `None` if there are none.
+    pub(super) fn around_long_sets(old: &[Definition], new: &[Definition]) -> Option<Self> {
+        let stays = |set: &Set, before: &Definition| {
+            set.elements.len() > MAX_SHORT_SET && before.sets.contains(set)
+        };
+        let mut pairs = new.iter().flat_map(|table| old.iter().map(move |before| (before, table)));
+        let (before, table) = pairs.find(|(before, table)| {
+            before.name == table.name
+                && before.objects == table.objects
+                && table.sets.iter().any(|set| stays(set, before))
+        })?;
+
+        let name = &table.name;
+        let is_other = |other: &&Definition| other.name != *name;
+        let mut script: String =
+            old.iter().filter(is_other).map(|other| removal(&other.name)).collect();
+        script.extend(new.iter().filter(is_other).map(Definition::script));
+        let changed = table.sets.iter().filter(|set| !stays(set, before));
+        script.extend(changed.map(|set| Self::set_commands(name, set)));
+        script += &Self::chain_commands(name, &before.chains, &table.chains);
+        let unused =
+            before.sets.iter().filter(|set| table.sets.iter().all(|it| it.name != set.name));
+        script.extend(unused.map(|set| format!("delete {} {name} {}\n", set.kind(), set.name)));
+        Some(Self::Script(script))
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -108,8 +108,14 @@ impl Owner {
         done?.ok_or_else(|| Error::Other("the network namespace no longer exists".to_owned()))
     }
 
-    pub(super) fn has_definitions(&self, tables: &[Definition]) -> bool {
-        matches!(&*lock(&self.state), State::Written(last) if last.damage != Some(Damage::Unfinished) && last.desired.tables() == tables)
+    /// Returns the definitions of the last write, unless a later one has timed out.
+    pub(super) fn definitions(&self) -> Option<Vec<Definition>> {
+        match &*lock(&self.state) {
+            State::Written(last) if last.damage != Some(Damage::Unfinished) => {
+                Some(last.desired.tables())
+            }
+            _ => None,
+        }
     }
 
     pub(super) fn is_damaged(&self) -> bool {

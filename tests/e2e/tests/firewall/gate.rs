@@ -388,10 +388,28 @@ fn the_gate_applies_a_named_list_and_has_it_once() -> Result<()> {
     all_take_gate(&cluster)?;
     ensure!(is_echoed(&stranger, n1.at(7007)) && is_echoed(&cluster.client, n1.at(7007)));
     ensure!(cluster.ask_from(&stranger, n1.at(8080), Protocol::Tcp).is_err());
-    let copies = n1.run(["nft", "list", "ruleset"])?.stdout.matches("100.64.0.13,").count();
-    ensure!((1..=2).contains(&copies), "{copies} copies, and at most one for each protocol");
+    let table =
+        || Ok::<_, anyhow::Error>(n1.run(["nft", "-a", "list table inet portolan_gate"])?.stdout);
+    let before = table()?;
+    ensure!(before.matches("100.64.0.13,").count() == 1, "{before}");
+
+    // Other rules leave the list's set as it is, with its handle.
+    let set = before.lines().find(|line| line.contains("set clients_")).context("no set")?;
+    cluster.apply(0, "services: {echo: {ports: ['7008:7']}}")?;
+    wait_until(PATIENCE, "the gate has the port", || {
+        Ok(table()?.contains("dport 7008").then_some(()))
+    })?;
+    ensure!(table()?.contains(set));
+    all_take_gate(&cluster)?;
+
+    // Without the unknown rule, only containers need the gate.
+    iptables(&cluster, "-F DOCKER-USER")?;
+    wait_until(PATIENCE, "the list goes", || {
+        Ok((!table()?.contains("100.64.0.13,")).then_some(()))
+    })?;
+    cluster.ask(n1.at(8080), Protocol::Tcp)?;
 
     cluster.allow(1, "cdn", &allow_lists::text(&[], 1000))?;
-    ensure!(is_closed(&cluster, n1.at(8080))? && is_echoed(&stranger, n1.at(7007)));
+    ensure!(is_closed(&cluster, n1.at(8080))? && is_echoed(&stranger, n1.at(7008)));
     Ok(())
 }

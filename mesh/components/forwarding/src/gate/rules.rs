@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     net::IpAddr,
     sync::Arc,
 };
@@ -13,7 +14,7 @@ use std::{
 use ipnetwork::IpNetwork;
 use portolan_firewall::{Clients, Family};
 use portolan_model::{Card, GateLinks, Protocol};
-use portolan_netfilter::{Chain, Definition, Set, chains, list};
+use portolan_netfilter::{Chain, Definition, MAX_SHORT_SET, Set, chains, list};
 
 use crate::fast_path::LEASE_DURATION;
 
@@ -79,20 +80,29 @@ impl Entrance {
         (self.address, &self.ports, self.is_screened)
     }
 
-    /// Returns the conditions for the packets of one IP version, one for each protocol.
-    fn conditions(&self, v4: bool) -> Vec<String> {
+    /// Returns the conditions for the packets of one IP version, one for each protocol. A long list of clients is added
+    /// to `sets`, where it survives changes of the rules.
+    fn conditions(&self, v4: bool, sets: &mut Vec<Set>) -> Vec<String> {
         let (ip, clients) = (header(v4), self.clients.and(&family(v4).clients()));
         if clients.is_empty() || self.address.is_some_and(|address| address.is_ipv4() != v4) {
             return Vec::new();
         }
         let to = self.address.map(|address| format!("{ip} daddr {address} ")).unwrap_or_default();
         let (listed, others) = (clients.prefixes(), family(v4).clients().less(&clients).prefixes());
-        let from = if others.len() < listed.len() {
-            list(others).map(|others| format!("{ip} saddr != {others} "))
+        let (relation, prefixes) =
+            if others.len() < listed.len() { ("!= ", others) } else { ("", listed) };
+
+        let set = if prefixes.len() > MAX_SHORT_SET {
+            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&prefixes);
+            let name = format!("clients_{hash:x}");
+            if sets.iter().all(|set| set.name != name) {
+                sets.push(Set::new(&name, format!("typeof {ip} saddr; flags interval"), prefixes));
+            }
+            Some(format!("@{name}"))
         } else {
-            list(listed).map(|listed| format!("{ip} saddr {listed} "))
+            list(prefixes)
         };
-        let from = from.unwrap_or_default();
+        let from = set.map(|set| format!("{ip} saddr {relation}{set} ")).unwrap_or_default();
         by_protocol(&self.ports).map(|ports| format!("{ports} {to}{from}")).collect()
     }
 }
@@ -144,8 +154,8 @@ impl Rules {
             let is_forwarded = format!("{plain} iifname {links}");
             arriving.push(format!("{is_forwarded} goto ports_{ip}"));
 
-            let mut ports = self.leading_to(v4, false, &format!("goto enter_{ip}"));
-            if let Some(screening) = self.screening(v4, &is_forwarded) {
+            let mut ports = self.leading_to(v4, false, &format!("goto enter_{ip}"), &mut sets);
+            if let Some(screening) = self.screening(v4, &is_forwarded, &mut sets) {
                 ports += &screening.on_return;
                 sets.extend(screening.sets);
                 chains.extend(screening.chains);
@@ -195,15 +205,24 @@ impl Rules {
     }
 
     /// Returns the rules that send the packets of some entrances on with a statement.
-    fn leading_to(&self, v4: bool, is_screened: bool, statement: &str) -> String {
+    fn leading_to(
+        &self,
+        v4: bool,
+        is_screened: bool,
+        statement: &str,
+        sets: &mut Vec<Set>,
+    ) -> String {
         let entrances = self.entrances.iter().filter(|one| one.is_screened == is_screened);
-        entrances.flat_map(|one| one.conditions(v4)).map(|one| one + statement + "\n").collect()
+        entrances
+            .flat_map(|one| one.conditions(v4, sets))
+            .map(|one| one + statement + "\n")
+            .collect()
     }
 
     /// Returns the rules that screen the flows of one IP version, or `None` if no flow needs that.
-    fn screening(&self, v4: bool, is_forwarded: &str) -> Option<Screening> {
+    fn screening(&self, v4: bool, is_forwarded: &str, lists: &mut Vec<Set>) -> Option<Screening> {
         let (ip, GateLinks { near_end, mtu, ranges, .. }) = (header(v4), &self.links);
-        let ports = self.leading_to(v4, true, &format!("goto screen_{ip}"));
+        let ports = self.leading_to(v4, true, &format!("goto screen_{ip}"), lists);
         let gate = ranges.iter().find(|range| range.is_ipv4() == v4 && !ports.is_empty())?.ip();
         let mark = |interface: &Card| format!("{:#x}", SCREENED_MARK | interface.index);
         let marks = list(self.links().map(|(_, interface)| mark(interface)))?;
