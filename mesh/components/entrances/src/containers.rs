@@ -152,6 +152,10 @@ impl ContainerPorts {
         }
     }
 
+    pub(crate) const fn by_id(&self) -> &BTreeMap<TaskId, Published> {
+        &self.containers
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Published> {
         self.containers.values()
     }

@@ -2,11 +2,11 @@
 //! scanners would list the port as open.
 //!
 //! The relay enforces the lists itself, and an outdated rule would delay allowed clients. So the agent removes the table while
-//! a long list loads, after a failure, and when it stops.
+//! a long list loads, after a failure, and when it stops. After a crash, the table's lease runs out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -18,7 +18,12 @@ use portolan_netfilter::{
     Chain, Desired, Error, Patch, RELAY_TABLE as TABLE, Set, Table, counters,
 };
 use portolan_plane::AllowLists;
-use tokio::{sync::watch, task::block_in_place, time::sleep};
+use socket2::{Domain, Socket, Type};
+use tokio::{
+    sync::watch,
+    task::block_in_place,
+    time::{MissedTickBehavior, interval, sleep},
+};
 
 use crate::{
     allow_table::AllowTable,
@@ -26,7 +31,11 @@ use crate::{
     list::{Carrier, Entrance, Role},
 };
 
-/// The interval at which the refusals are counted.
+/// The set whose element keeps the rules in force. Packets renew it, which is no change of the ruleset for other programs.
+const LEASE: &str = "typeof meta pkttype; size 4; flags dynamic,timeout; timeout 20s";
+/// The mark of those packets: `ptrl` in ASCII. Only privileged processes can set a mark.
+const RENEWAL_MARK: u32 = 0x7074_726c;
+/// The interval at which the refusals are counted, and the lease is renewed.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// The wait after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -57,6 +66,8 @@ impl Handshakes {
         // An agent that has crashed leaves its table.
         block_in_place(|| this.remove());
 
+        let mut ticks = interval(COUNT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let latest = listeners.borrow_and_update().clone();
             let known = lists.borrow_and_update().clone();
@@ -66,7 +77,10 @@ impl Handshakes {
                     Ok(()) = listeners.changed() => break,
                     Ok(()) = lists.changed() => break,
                     () = sleep(RETRY_DELAY), if this.has_failed => break,
-                    () = sleep(COUNT_INTERVAL), if this.applied.is_needed() => this.count(),
+                    _ = ticks.tick(), if this.applied.is_needed() => {
+                        renew();
+                        this.count();
+                    }
                     else => return,
                 }
             }
@@ -100,7 +114,10 @@ impl Handshakes {
         let contents = Arc::clone(&wanted);
         let desired = Desired::replacing(move || {
             let mut table = contents.definition();
-            table.iter_mut().for_each(|table| table.sets.extend(Family::BOTH.map(refusals)));
+            if let Some(table) = &mut table {
+                table.sets.extend(Family::BOTH.map(refusals));
+                table.sets.push(Set::new("lease", LEASE, ["host"]));
+            }
             Vec::from_iter(table)
         });
         self.table.write(desired, patch)?;
@@ -163,7 +180,9 @@ fn chains(ports: &[Entrance]) -> Vec<Chain> {
         groups.entry(Allowed::of(&port.owner.restrictions)).or_default().push(port);
     }
     let mut rules = vec![
+        format!("meta mark {RENEWAL_MARK:#x} update @lease {{ meta pkttype }} drop"),
         "meta l4proto != tcp accept\ntcp flags & (syn | ack) != syn accept".to_owned(),
+        "meta pkttype != @lease accept".to_owned(),
         format!("{EXEMPT}\nfib daddr type != local accept"),
         // The agent, Podman and libvirt have DNS servers for the guests of bridges, beside a published port 53.
         "tcp dport 53 meta iifkind \"bridge\" accept".to_owned(),
@@ -185,6 +204,15 @@ fn chains(ports: &[Entrance]) -> Vec<Chain> {
         refuse,
         Chain::hooked("input", format!("type filter hook input priority {END_OF_INPUT}"), rules),
     ]
+}
+
+/// Sends the packet that renews the lease. If that fails, only scanners notice.
+fn renew() {
+    let to = SocketAddr::from((Ipv4Addr::LOCALHOST, 9));
+    drop(Socket::new(Domain::IPV4, Type::DGRAM.nonblocking(), None).and_then(|socket| {
+        socket.set_mark(RENEWAL_MARK)?;
+        socket.send_to(&[], &to.into())
+    }));
 }
 
 /// Returns the set that counts the dropped SYNs by the address and the port that they were sent to.

@@ -11,6 +11,7 @@ mod allow_table;
 mod ban_scope;
 mod bridges;
 mod containers;
+mod early_flows;
 mod filter;
 mod handshakes;
 mod interim;
@@ -63,6 +64,7 @@ use tokio::{
 };
 
 use containers::ContainerPorts;
+use early_flows::EarlyFlows;
 use filter::Rules;
 use handshakes::Handshakes;
 use interim::Interim;
@@ -125,6 +127,7 @@ impl Entrances {
             engine_ports: EnginePorts::default(),
             bridges: None,
             first_ephemeral: first_ephemeral_port(),
+            early_flows: EarlyFlows::new(&knowledge.ports),
             knowledge,
             interim: Interim::new(),
             file,
@@ -189,6 +192,7 @@ struct Follower {
     first_ephemeral: u16,
     knowledge: Knowledge,
     interim: Interim,
+    early_flows: EarlyFlows,
     file: watch::Sender<ContainerPorts>,
     status: watch::Sender<Option<Arc<Status>>>,
     closed: watch::Sender<Option<Arc<Closed>>>,
@@ -238,6 +242,9 @@ impl Follower {
             };
             if result.is_ok() {
                 self.interim.follow((!has_inherited).then_some(rules), is_current);
+            }
+            if result.is_ok() && is_current && have_planes_started {
+                self.end_early_flows(&lists);
             }
             self.named_lists.confirm_filter(lists, result);
         }
@@ -334,6 +341,17 @@ impl Follower {
         }
         publish(&self.listeners, handshakes::restricted_listeners(&decision.entrances));
         Look { snapshot, inventory, have_planes_started, decision }
+    }
+
+    fn end_early_flows(&mut self, lists: &AllowLists) {
+        let own = {
+            let overlay = self.overlay.borrow();
+            let node = overlay.node_network.as_ref().or(overlay.partial_network.as_ref());
+            node.map(|node| node.own.clone())
+        };
+        if let Some(own) = own {
+            self.early_flows.end(&self.knowledge.ports, lists, &own);
+        }
     }
 
     fn leave_engine_ports(&mut self) {

@@ -137,6 +137,21 @@ pub fn forget_unanswered_flows(is_gone: impl Fn(SocketAddr) -> bool) -> io::Resu
     })
 }
 
+/// Does the same for the flows that `is_selected` picks by their protocol, their client and the address that it has dialled.
+/// The packet filter then judges their next packet as a new flow.
+///
+/// # Errors
+/// Fails if the kernel does not list the entries.
+pub fn forget_flows(is_selected: impl Fn(Protocol, IpAddr, SocketAddr) -> bool) -> io::Result<()> {
+    let protocols = [(Protocol::Tcp, libc::IPPROTO_TCP), (Protocol::Udp, libc::IPPROTO_UDP)];
+    forget(|entry| {
+        protocols.into_iter().any(|(protocol, number)| {
+            let ends = value(entry, ORIGINAL).and_then(|tuple| ends(tuple, number));
+            ends.is_some_and(|[client, dialled]| is_selected(protocol, client.ip(), dialled))
+        })
+    })
+}
+
 /// Returns the IPv4 address that the clients of translated TCP connections have dialled, by the client's address and the
 /// server's port. The socket has to be one for netfilter.
 pub(crate) fn dialled_addresses(socket: &Socket) -> io::Result<BTreeMap<(IpAddr, u16), IpAddr>> {
@@ -172,11 +187,20 @@ fn forget(is_selected: impl Fn(&[u8]) -> bool) -> io::Result<()> {
 
 /// Returns the source of an entry's replies, if they have this protocol.
 fn server(entry: &[u8], protocol: i32) -> Option<SocketAddr> {
-    let reply = value(entry, REPLY)?;
-    let (addresses, ports) = (value(reply, ADDRESSES)?, value(reply, PORTS)?);
-    let ip = SOURCES.iter().find_map(|kind| value(addresses, *kind))?;
-    let ip =
-        <[u8; 16]>::try_from(ip).map(IpAddr::from).or(<[u8; 4]>::try_from(ip).map(IpAddr::from));
-    let port = u16::from_be_bytes(*value(ports, SOURCE_PORT)?.first_chunk()?);
-    (value(ports, PROTOCOL)? == [protocol as u8]).then_some(SocketAddr::new(ip.ok()?, port))
+    ends(value(entry, REPLY)?, protocol).map(|[source, _]| source)
+}
+
+/// Returns the source and the destination of a tuple, if it has this protocol.
+fn ends(tuple: &[u8], protocol: i32) -> Option<[SocketAddr; 2]> {
+    let (addresses, ports) = (value(tuple, ADDRESSES)?, value(tuple, PORTS)?);
+    (value(ports, PROTOCOL)? == [protocol as u8]).then_some(())?;
+    // The attributes of a destination follow those of the source.
+    let end = |offset: u16| {
+        let ip = SOURCES.iter().find_map(|kind| value(addresses, kind + offset))?;
+        let v6 = <[u8; 16]>::try_from(ip).map(IpAddr::from);
+        let ip = v6.or(<[u8; 4]>::try_from(ip).map(IpAddr::from)).ok()?;
+        let port = u16::from_be_bytes(*value(ports, SOURCE_PORT + offset)?.first_chunk()?);
+        Some(SocketAddr::new(ip, port))
+    };
+    Some([end(0)?, end(1)?])
 }

@@ -2,15 +2,19 @@
 
 use std::{
     fs,
+    io::{Read, Write},
     os::unix::fs::PermissionsExt,
     time::{Duration, Instant},
 };
 
 use anyhow::{Result, ensure};
 use portolan_e2e::{
-    Cluster, Machines, Options, PATIENCE, Plane, allow_lists, on_both_planes, rows,
+    Cluster, Machines, Options, PATIENCE, Plane, allow_lists,
+    matrix::Running,
+    on_both_planes, rows,
+    stream::{datagram_echoes, echo_servers, echoes, tcp_from, udp_from},
 };
-use portolan_testbed::{Protocol, http_get, wait_until};
+use portolan_testbed::{Protocol, Signal, http_get, wait_until};
 use serde_json::json;
 
 on_both_planes! {
@@ -300,4 +304,37 @@ fn a_container_that_starts_while_a_long_list_loads_is_restricted() -> Result<()>
     let served = [8082, 8081, 8080].into_iter().try_for_each(wait_restricted);
     fs::remove_file(&hold)?;
     served
+}
+
+#[test]
+fn the_flows_of_forbidden_clients_end_once_a_new_container_has_its_rules() -> Result<()> {
+    let mut cluster = Cluster::start("dearly", Options::nodes(1).on(Machines::Engines))?;
+    cluster.load_images()?;
+    let (friend, stranger) = (cluster.lab.client("c2")?, cluster.lab.client("c3")?);
+    cluster.agent(0)?.signal(Signal::STOP)?;
+    let allow = format!("-l portolan.allow={},{}", friend.ipv4(), friend.ipv6());
+    cluster.docker(0, &format!("run -d --name early -p 7007:7 -p 7007:7/udp {allow} web:blue"))?;
+    echo_servers(&Running::find(cluster.engine(0)?, "early")?.netns, 7)?;
+
+    let mut flows = Vec::new();
+    for (client, is_allowed) in [(&stranger, false), (&friend, true)] {
+        for to in [cluster.node(0).at(7007), cluster.node(0).at_v6(7007)] {
+            let (stream, socket) = (tcp_from(client, 0, to)?, udp_from(client, 0, to)?);
+            echoes(&stream, 1).and_then(|()| datagram_echoes(&socket, 1))?;
+            stream.set_read_timeout(Some(Duration::from_millis(300)))?;
+            flows.push((stream, socket, is_allowed));
+        }
+    }
+
+    cluster.agent(0)?.signal(Signal::CONT)?;
+    for (stream, socket, is_allowed) in &mut flows {
+        wait_until(PATIENCE, format!("{stream:?} and its datagrams pass: {is_allowed}"), || {
+            let by_tcp = stream.write(b"?").and_then(|_| stream.read(&mut [0]));
+            let by_udp = socket.send(b"?").and_then(|_| socket.recv(&mut [0]));
+            let passed = [by_tcp, by_udp].map(|got| got.is_ok_and(|length| length > 0));
+            ensure!(passed == [*is_allowed; 2], "{passed:?}");
+            Ok(Some(()))
+        })?;
+    }
+    Ok(())
 }

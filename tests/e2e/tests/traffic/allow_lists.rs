@@ -260,9 +260,19 @@ fn a_forbidden_client_gets_no_handshake_and_is_counted(plane: Plane) -> Result<(
     }
     wait_until(PATIENCE, "all are counted", || Ok((refused()? >= before + 8.0).then_some(())))?;
 
-    // The next program on the port has no allow list.
-    scene.cluster.agent(0)?.signal(portolan_testbed::Signal::TERM)?;
-    scene.cluster.agent(0)?.wait(PATIENCE)?;
+    // Emptying the set stands for the end of the lease, which a running agent renews.
+    let end_lease = ["nft", "flush set inet portolan_relay lease"];
+    node.run(end_lease)?;
+    wait_open(client, false)?;
+
+    // The next program on the port has no allow list. After a crash, the fast path would keep the port for its own lease.
+    if plane == Plane::Relay {
+        scene.cluster.kill_agent(0)?;
+        scene.cluster.node(0).run(end_lease)?;
+    } else {
+        scene.cluster.agent(0)?.signal(portolan_testbed::Signal::TERM)?;
+        scene.cluster.agent(0)?.wait(PATIENCE)?;
+    }
     let _successor = listen(scene.cluster.node(0), 9000)?;
     connect(&scene.cluster.client, scene.cluster.node(0).at(9000)).map(drop)
 }
