@@ -87,6 +87,23 @@ static __always_inline __u32 look_up(struct allow_key *key, __u32 list)
 	return value ? *value : 0;
 }
 
+#define ON_LIST (-1)
+
+/* Searches the shared list with this index, or the first one of a pair. Returns ON_LIST, or the index of the rest, which is 0
+ * at the end. As a global function, it is verified only once, and not for each turn of its caller's loop. */
+__noinline int search_shared(__u32 index, const struct address *client, __u32 version)
+{
+	if (!client)
+		return 0;
+	struct allow_key key = {.length = 160};
+	__u32 pair = look_up(&key, SHARED_LISTS + index);
+	__u32 first = pair >> PAIR_SHIFT;
+	key.client.ip = *client;
+	if (look_up(&key, SHARED_LISTS + (first ? first : index)) == version)
+		return ON_LIST;
+	return first ? pair & ((1 << PAIR_SHIFT) - 1) : 0;
+}
+
 /* Returns true if a client of this IP version is on the frontend's own list, or on one of its shared lists. */
 __noinline int is_listed(const struct frontend *frontend, const struct address *client, __u32 version)
 {
@@ -96,17 +113,11 @@ __noinline int is_listed(const struct frontend *frontend, const struct address *
 	if (look_up(&key, frontend->list ? frontend->list : frontend->id) == version)
 		return 1;
 
-	struct allow_key of_pair = {.length = 160};
-	__u32 index = frontend->flags >> FRONTEND_SHARED_SHIFT;
+	int next = frontend->flags >> FRONTEND_SHARED_SHIFT;
 #pragma nounroll
-	for (int i = 0; i < MAX_SHARED_LISTS && index; i++) {
-		__u32 pair = look_up(&of_pair, SHARED_LISTS + index);
-		__u32 first = pair >> PAIR_SHIFT;
-		if (look_up(&key, SHARED_LISTS + (first ? first : index)) == version)
-			return 1;
-		index = first ? pair & ((1 << PAIR_SHIFT) - 1) : 0;
-	}
-	return 0;
+	for (int i = 0; i < MAX_SHARED_LISTS && next > 0; i++)
+		next = search_shared(next, client, version);
+	return next == ON_LIST;
 }
 
 /* Returns true if a client may begin flows. */
