@@ -109,7 +109,7 @@ impl Definition {
                 commands.push(format!("flush {} {table} {name}", set.kind()));
             }
             if !elements.is_empty() {
-                commands.push(format!("add element {table} {name} {{ {} }}", elements.join(", ")));
+                commands.push(set.addition(table));
             }
         }
 
@@ -185,6 +185,17 @@ impl Set {
     ) -> Self {
         let elements = pairs.into_iter().map(|(key, value)| format!("{key} : {value}"));
         Self::new(name, format!("typeof {types}"), elements)
+    }
+
+    /// Returns the command that adds the elements to a table's set. With `add element`, `nft` would first read the elements
+    /// of all sets in all tables, which takes a second for each 100,000.
+    pub(crate) fn addition(&self, table: &str) -> String {
+        let Self { name, declaration, elements } = self;
+        format!(
+            "add {} {table} {name} {{ {declaration}; elements = {{ {} }} }}",
+            self.kind(),
+            elements.join(", ")
+        )
     }
 
     /// Returns true if packets change the elements.

@@ -55,16 +55,17 @@ impl Patch {
         removals.collect::<String>() + &Definition::new(table, Vec::new(), new.to_vec()).script()
     }
 
-    /// Returns the commands that create or refill one set. With `add element`, `nft` would first read all other sets.
+    /// Returns the commands that create or refill one set.
     pub fn set_commands(table: &str, set: &Set) -> String {
         let Set { name, declaration, elements } = set;
         let kind = set.kind();
-        let add = format!("add {kind} {table} {name} {{ {declaration};");
-        let emptied = format!("{add} }}\nflush {kind} {table} {name}\n");
+        let emptied = format!(
+            "add {kind} {table} {name} {{ {declaration}; }}\nflush {kind} {table} {name}\n"
+        );
         if elements.is_empty() {
             return emptied;
         }
-        format!("{emptied}{add} elements = {{ {} }} }}\n", elements.join(", "))
+        emptied + &set.addition(table) + "\n"
     }
 
     /// Returns a patch that replaces tables apart from the long sets that stay the same, or `None` if there are none.
