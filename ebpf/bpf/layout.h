@@ -164,8 +164,8 @@ struct frontend {
 #define FRONTEND_SHARED_SHIFT 16
 #define SHARED_LISTS 3221225472
 /* In place of a shared list, there may be a pair: a single entry whose value has two indexes. That of a list is in the
- * bits from this one on, and the bits below have that of another list or pair. The entry has the address `::`, so that a
- * build which knows no pairs takes it for a list without clients. */
+ * bits from this one on, and the bits below have that of another list or pair. The entry has the address `::`, so that
+ * a build which knows no pairs takes it for a list without clients. */
 #define PAIR_SHIFT 16
 /* The most named lists that a cluster has. */
 #define MAX_SHARED_LISTS 100

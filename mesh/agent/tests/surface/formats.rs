@@ -70,6 +70,9 @@ impl Facts {
         let has_default = |attributes| has(attributes, format.attribute, "default");
         let is_strict = has(attributes, "derive", format.reader) && !has_default(attributes);
         for (position, field) in fields.iter().enumerate() {
+            if options(&field.attrs, format.attribute).any(|option| option == "skip") {
+                continue;
+            }
             let name = field.ident.as_ref().map_or_else(|| position.to_string(), text);
             let (key, kind) = (format.key(&field.attrs, name), text(&field.ty));
             self.0.insert(format!("{owner}.{key}: {kind}{}", format.encoding(&field.attrs)));

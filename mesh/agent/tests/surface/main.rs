@@ -92,6 +92,8 @@ fn only_compatible_changes_of_a_format_pass() -> Result<()> {
         ("#[n(0)] port: u16, #[n(1)] zone: Option<String>", true),
         ("#[n(0)] port: u16, #[n(1)] #[serde(default)] #[cbor(default)] zone: String", true),
         ("#[n(0)] port: u16, #[n(1)] #[serde(default)] zone: String", false),
+        ("#[n(0)] port: u16, #[serde(skip)] #[cbor(skip)] zone: String", true),
+        ("#[n(0)] #[serde(skip)] port: u16", false),
         ("#[n(0)] number: u16", false),
         ("#[n(1)] port: u16", false),
         ("#[n(0)] port: String", false),
@@ -103,7 +105,9 @@ fn only_compatible_changes_of_a_format_pass() -> Result<()> {
 
 /// Returns the released facts that are gone, and the new fields without which a released type cannot be read.
 fn breaks(released: &Surface, present: &Surface) -> Vec<String> {
-    let lost = released.difference(present).filter(|fact| !fact.starts_with("required "));
+    // A skipped field is in no format.
+    let is_promise = |fact: &&String| !fact.starts_with("required ") && !fact.ends_with(" skip");
+    let lost = released.difference(present).filter(is_promise);
     let demanded = present.difference(released).filter(|fact| {
         let field = fact.strip_prefix("required ").and_then(|field| field.rsplit_once('.'));
         field.is_some_and(|(owner, _)| {

@@ -22,11 +22,11 @@ use socket2::{Domain, Socket, Type};
 use tokio::{
     sync::watch,
     task::block_in_place,
-    time::{MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep_until},
 };
 
 use crate::{
-    allow_table::AllowTable,
+    allow_table::{AllowTable, is_long},
     filter::{Allowed, END_OF_INPUT, EXEMPT, PortMatch, header},
     list::{Carrier, Entrance, Role},
 };
@@ -37,6 +37,8 @@ const LEASE: &str = "typeof meta pkttype; size 4; flags dynamic,timeout; timeout
 const RENEWAL_MARK: u32 = 0x7074_726c;
 /// The interval at which the refusals are counted, and the lease is renewed.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait before a long list is loaded. The planes and Docker's ports load it at the same time, and enforce it.
+const LOAD_DELAY: Duration = Duration::from_secs(3);
 /// The wait after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -68,15 +70,23 @@ impl Handshakes {
 
         let mut ticks = interval(COUNT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut lists_changed_at = Instant::now();
         loop {
             let latest = listeners.borrow_and_update().clone();
             let known = lists.borrow_and_update().clone();
-            block_in_place(|| this.update(&latest, &known));
+            let load_at = lists_changed_at + LOAD_DELAY;
+            let is_complete =
+                block_in_place(|| this.update(latest, &known, load_at <= Instant::now()));
+            let retry_at = Instant::now() + RETRY_DELAY;
             loop {
                 tokio::select! {
                     Ok(()) = listeners.changed() => break,
-                    Ok(()) = lists.changed() => break,
-                    () = sleep(RETRY_DELAY), if this.has_failed => break,
+                    Ok(()) = lists.changed() => {
+                        lists_changed_at = Instant::now();
+                        break;
+                    }
+                    () = sleep_until(load_at), if !is_complete => break,
+                    () = sleep_until(retry_at), if this.has_failed => break,
                     _ = ticks.tick(), if this.applied.is_needed() => {
                         renew();
                         this.count();
@@ -87,12 +97,20 @@ impl Handshakes {
         }
     }
 
-    fn update(&mut self, listeners: &[Entrance], lists: &AllowLists) {
-        let wanted = AllowTable::named(TABLE, chains(listeners), lists);
-        if wanted.without_long_lists(Some(&self.applied)).is_some() {
+    /// Writes the table. Returns false if it has left out the ports with long lists, because it `may_load` none yet.
+    fn update(&mut self, mut listeners: Vec<Entrance>, lists: &AllowLists, may_load: bool) -> bool {
+        let mut wanted = AllowTable::named(TABLE, chains(&listeners), lists);
+        let needs_load = wanted.without_long_lists(Some(&self.applied)).is_some();
+        if needs_load && may_load {
             self.count();
             self.remove();
+        } else if needs_load {
+            listeners.retain(|it| {
+                !lists.named(&it.owner.restrictions.allow_lists).any(|list| is_long(list))
+            });
+            wanted = AllowTable::named(TABLE, chains(&listeners), lists);
         }
+
         let written = self.write(wanted);
         if let Err(error) = &written {
             if !self.has_failed {
@@ -101,6 +119,7 @@ impl Handshakes {
             self.remove();
         }
         self.has_failed = written.is_err();
+        may_load || !needs_load
     }
 
     fn write(&mut self, wanted: AllowTable) -> Result<(), Error> {

@@ -234,8 +234,8 @@ mod tests {
         assert!(!added.contains(&format!("flush chain {TABLE} strangers")));
         let whole = rules().definition(true).script_in_place();
         assert!(whole.contains("flush set"));
-        assert!(
-            whole.contains("members4 { 10.77.0.12 }") && whole.contains("members6 { fd77::12 }")
-        );
+        for (set, member) in [("members4", "{ 10.77.0.12 }"), ("members6", "{ fd77::12 }")] {
+            assert!(whole.lines().any(|line| line.contains(set) && line.contains(member)));
+        }
     }
 }

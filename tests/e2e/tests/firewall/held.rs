@@ -94,8 +94,14 @@ fn an_allow_list_that_comes_during_the_hold_shuts_held_clients_out() -> Result<(
     let clients = ways.iter().map(|to| dial(&cluster.client, *to)).collect::<Result<Vec<_>>>()?;
     cluster.apply(0, &stack("hold: 5m, allow: [192.0.2.0/24, '2001:db8::/32']"))?;
     let _task = cluster.add_task(task.netns, 1, "web")?;
+    cluster.wait_served("web", 1)?;
+
+    // A hold that has ended replays the SYNs at once, and the clients repeat them later.
+    let refused = || cluster.metric(0, "portolan_plane_refused_total", &["reason=\"not_allowed\""]);
+    let expected = refused()? + clients.len() as f64;
+    wait_until(PATIENCE, "the SYNs are dropped", || Ok((refused()? >= expected).then_some(())))?;
     for (client, to) in clients.iter().zip(&ways) {
-        wait_until(PATIENCE, format!("{to} refuses its client"), || Ok(client.take_error()?))?;
+        ensure!(client.peer_addr().is_err(), "{to} serves its client");
     }
     Ok(())
 }
