@@ -90,7 +90,7 @@ static __always_inline __u32 look_up(struct allow_key *key, __u32 list)
 #define ON_LIST (-1)
 
 /* Searches the shared list with this index, or the first one of a pair. Returns ON_LIST, or the index of the rest,
- * which is 0 at the end. As a global function, it is verified only once, and not for each turn of its caller's loop. */
+ * which is 0 at the end. As a global function, it is verified only once, and not in each iteration of its caller. */
 __noinline int search_shared(__u32 index, const struct address *client, __u32 version)
 {
 	if (!client)

@@ -64,7 +64,7 @@ pub use crate::{
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
     netlink::{
         NetlinkError,
-        conntrack::{Tracker, forget_flows, forget_udp_flows, forget_unanswered_flows},
+        conntrack::{Tracker, forget_udp_flows, forget_unanswered_flows, mark_flows},
         sock_diag::{ConnectedUdp, TcpSocket},
     },
     netns::{

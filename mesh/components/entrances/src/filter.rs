@@ -115,7 +115,7 @@ impl Rules {
     }
 
     /// Returns the rules that `earlier` lacks. Those with long lists would refuse allowed clients at first, so only ports that
-    /// are certainly new get them. None are if `earlier` is not `is_whole`.
+    /// are certainly new get them. If `earlier` is incomplete, no port counts as new.
     pub(crate) fn less(
         &self,
         earlier: &Self,

@@ -37,7 +37,7 @@ const LEASE: &str = "typeof meta pkttype; size 4; flags dynamic,timeout; timeout
 const RENEWAL_MARK: u32 = 0x7074_726c;
 /// The interval at which the refusals are counted, and the lease is renewed.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// The wait before a long list is loaded. The planes and Docker's ports load it at the same time, and enforce it.
+/// The wait before a long list is loaded. The planes and Docker's ports enforce it, so they load it first.
 const LOAD_DELAY: Duration = Duration::from_secs(3);
 /// The wait after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(10);

@@ -127,7 +127,7 @@ impl Entrances {
             engine_ports: EnginePorts::default(),
             bridges: None,
             first_ephemeral: first_ephemeral_port(),
-            early_flows: EarlyFlows::new(&knowledge.ports),
+            early_flows: block_in_place(|| EarlyFlows::new(found.ports.value())),
             knowledge,
             interim: Interim::new(),
             file,
@@ -153,7 +153,7 @@ impl Entrances {
 
 /// Removes the component's tables and file. Call this after [`TASK`] has ended.
 pub fn clean(state_dir: &Path) -> Result<(), String> {
-    let tables = Table::new(&[TABLE, interim::TABLE, RELAY_TABLE]).remove();
+    let tables = Table::new(&[TABLE, interim::TABLE, early_flows::TABLE, RELAY_TABLE]).remove();
     tables.map_err(|error| error.to_string()).and(cache::remove(&state_dir.join(FILE)))
 }
 
@@ -243,8 +243,12 @@ impl Follower {
             if result.is_ok() {
                 self.interim.follow((!has_inherited).then_some(rules), is_current);
             }
-            if result.is_ok() && is_current && have_planes_started {
-                self.end_early_flows(&lists);
+            if result.is_ok()
+                && is_current
+                && have_planes_started
+                && containers == Containers::Listed
+            {
+                self.cut_off_early_flows(&lists);
             }
             self.named_lists.confirm_filter(lists, result);
         }
@@ -343,14 +347,13 @@ impl Follower {
         Look { snapshot, inventory, have_planes_started, decision }
     }
 
-    fn end_early_flows(&mut self, lists: &AllowLists) {
-        let own = {
+    fn cut_off_early_flows(&mut self, lists: &AllowLists) {
+        let node = {
             let overlay = self.overlay.borrow();
-            let node = overlay.node_network.as_ref().or(overlay.partial_network.as_ref());
-            node.map(|node| node.own.clone())
+            overlay.node_network.as_ref().or(overlay.partial_network.as_ref()).cloned()
         };
-        if let Some(own) = own {
-            self.early_flows.end(&self.knowledge.ports, lists, &own);
+        if let Some(node) = node {
+            self.early_flows.cut_off(&self.knowledge.ports, lists, &node);
         }
     }
 

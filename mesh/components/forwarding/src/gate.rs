@@ -82,12 +82,15 @@ struct SharedAdmission<'a> {
 
 /// All that decides on the clients of a port, apart from the firewall and the service's list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[expect(clippy::struct_excessive_bools, reason = "each property is independent of the others")]
 struct Port {
     /// See [`Intake::NewFlows`].
     ipv6: bool,
     is_partial: bool,
     /// True if Docker listens on the port.
     is_shared: bool,
+    /// True if the gate needs only containers, and the clients that the firewall has to judge.
+    is_reduced: bool,
 }
 
 impl Gate {
@@ -140,7 +143,12 @@ impl Gate {
             };
             let Intake::NewFlows { ipv6, is_partial } = plane.intake(frontend) else { continue };
             let verdict = planes.firewall().verdict(frontend.protocol, frontend.port);
-            let port = Port { ipv6, is_partial, is_shared: planes.shared().contains(frontend) };
+            let port = Port {
+                ipv6,
+                is_partial,
+                is_shared: planes.shared().contains(frontend),
+                is_reduced: false,
+            };
             let allowed = planes.allowed(&spec.service).map(Arc::as_ref);
             // The kernel puts fragments together if they arrive out of order, and the relay would not get them.
             let has_fragments = frontend.protocol == Protocol::Udp && verdict.relay_is_shut;
@@ -329,8 +337,8 @@ impl Gate {
 }
 
 impl<'a> Admissions<'a> {
-    /// Returns the result for a service's own entries, and then those for its shared sets. Those are long, so unless
-    /// the gate `needs_all` clients, they keep only containers and the clients that the firewall has to judge.
+    /// Returns the result for a service's own entries, and then those for its shared sets. Unless the gate
+    /// `needs_all` clients, those are reduced to containers and the clients that the firewall has to judge.
     fn of(
         &mut self,
         verdict: &Arc<Verdict>,
@@ -343,7 +351,7 @@ impl<'a> Admissions<'a> {
         let entry = self.own.entry((Arc::as_ptr(verdict), port, own));
         let of_own = entry.or_insert_with(|| admit(verdict, port, own, node)).clone();
 
-        let port = Port { is_partial: port.is_partial || !needs_all, ..port };
+        let port = Port { is_reduced: !needs_all, ..port };
         let shared = allowed.into_iter().flat_map(|allowed| &allowed.shared);
         let of_shared: Vec<_> =
             shared.map(|set| self.of_shared(verdict, port, set, node)).collect();
@@ -448,6 +456,13 @@ fn admit(verdict: &Verdict, port: Port, allowed: Option<&Clients>, node: &NodeNe
     // The kernel cannot tell the flows that the fast path leaves to the relay from others of the same clients.
     if port.is_partial {
         let containers = node.containers.iter().copied().map(IpNetwork::V4).collect();
+        clients = uncertain.or(&clients.and(&containers));
+    } else if port.is_reduced {
+        // The node lists no IPv6 subnets of containers, but has an address in each.
+        let own_v6 = node.own.iter().filter(|ip| ip.is_ipv6());
+        let near_v6 = own_v6.filter_map(|ip| IpNetwork::new(*ip, 48).ok());
+        let containers =
+            node.containers.iter().copied().map(IpNetwork::V4).chain(near_v6).collect();
         clients = uncertain.or(&clients.and(&containers));
     }
     Admitted {

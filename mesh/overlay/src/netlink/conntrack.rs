@@ -20,6 +20,7 @@ const REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const PROTOCOL_STATE: u16 = 4;
 const TIMEOUT: u16 = 7;
+const MARK: u16 = 8;
 const TRANSLATED_DESTINATION: u16 = 13;
 const ZONE: u16 = 18;
 const ADDRESSES: u16 = 1;
@@ -137,19 +138,31 @@ pub fn forget_unanswered_flows(is_gone: impl Fn(SocketAddr) -> bool) -> io::Resu
     })
 }
 
-/// Does the same for the flows that `is_selected` picks by their protocol, their client and the address that it has dialled.
-/// The packet filter then judges their next packet as a new flow.
+/// Gives a mark to the flows that `needs_mark` selects, and deletes the entries of other flows that have it. That function gets the
+/// protocol, the client, the original destination, and true if the flow has the mark. Returns the number of selected flows.
 ///
 /// # Errors
 /// Fails if the kernel does not list the entries.
-pub fn forget_flows(is_selected: impl Fn(Protocol, IpAddr, SocketAddr) -> bool) -> io::Result<()> {
+pub fn mark_flows(
+    mark: u32,
+    needs_mark: impl Fn(Protocol, IpAddr, SocketAddr, bool) -> bool,
+) -> io::Result<usize> {
     let protocols = [(Protocol::Tcp, libc::IPPROTO_TCP), (Protocol::Udp, libc::IPPROTO_UDP)];
-    forget(|entry| {
-        protocols.into_iter().any(|(protocol, number)| {
+    let (mark, mut selected) = (mark.to_be_bytes(), 0);
+    change(|entry| {
+        let has_mark = value(entry, MARK) == Some(&mark[..]);
+        let is_selected = protocols.into_iter().any(|(protocol, number)| {
             let ends = value(entry, ORIGINAL).and_then(|tuple| ends(tuple, number));
-            ends.is_some_and(|[client, dialled]| is_selected(protocol, client.ip(), dialled))
-        })
-    })
+            ends.is_some_and(|[client, to]| needs_mark(protocol, client.ip(), to, has_mark))
+        });
+        selected += usize::from(is_selected);
+        match (is_selected, has_mark) {
+            (true, false) => Some((NEW, attribute(MARK, &mark))),
+            (false, true) => Some((DELETE, Vec::new())),
+            _ => None,
+        }
+    })?;
+    Ok(selected)
 }
 
 /// Returns the IPv4 address that the clients of translated TCP connections have dialled, by the client's address and the
@@ -169,18 +182,23 @@ pub(crate) fn dialled_addresses(socket: &Socket) -> io::Result<BTreeMap<(IpAddr,
 }
 
 fn forget(is_selected: impl Fn(&[u8]) -> bool) -> io::Result<()> {
+    change(|entry| is_selected(entry).then(|| (DELETE, Vec::new())))
+}
+
+/// Sends the request that a function returns for each entry: its kind, and its further attributes.
+fn change(mut request_for: impl FnMut(&[u8]) -> Option<(u16, Vec<u8>)>) -> io::Result<()> {
     let socket = Socket::new(NETLINK_NETFILTER)?;
     let mut requests = Vec::new();
     exchange(&socket, (LIST, DUMP), &[0; 4], |entry| {
         let Some((head, attributes)) = entry.split_at_checked(4) else { return };
-        if is_selected(attributes) {
+        if let Some((kind, more)) = request_for(attributes) {
             let named = [REPLY, ZONE].map(|kind| whole(attributes, kind).unwrap_or_default());
-            requests.push([head, &named.concat()].concat());
+            requests.push((kind, [head, &named.concat(), &more].concat()));
         }
     })?;
-    for request in requests {
+    for (kind, request) in requests {
         // The entry may have expired meanwhile.
-        drop(exchange(&socket, (DELETE, ACK), &request, |_| ()));
+        drop(exchange(&socket, (kind, ACK), &request, |_| ()));
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::{Read, Write},
+    net::UdpSocket,
     os::unix::fs::PermissionsExt,
     time::{Duration, Instant},
 };
@@ -311,10 +312,25 @@ fn the_flows_of_forbidden_clients_end_once_a_new_container_has_its_rules() -> Re
     let mut cluster = Cluster::start("dearly", Options::nodes(1).on(Machines::Engines))?;
     cluster.load_images()?;
     let (friend, stranger) = (cluster.lab.client("c2")?, cluster.lab.client("c3")?);
+    cluster.docker(0, "run -d -p 7001:7 -l portolan.allow=none web:blue")?;
+    wait_until(PATIENCE, "the agent follows Docker", || {
+        Ok(fs::read_to_string(cluster.file(0, "state/ports.json"))?.contains("7001").then_some(()))
+    })?;
     cluster.agent(0)?.signal(Signal::STOP)?;
     let allow = format!("-l portolan.allow={},{}", friend.ipv4(), friend.ipv6());
-    cluster.docker(0, &format!("run -d --name early -p 7007:7 -p 7007:7/udp {allow} web:blue"))?;
-    echo_servers(&Running::find(cluster.engine(0)?, "early")?.netns, 7)?;
+    cluster.docker(
+        0,
+        &format!("run -d --name early -p 7007:7 -p 7007:7/udp -p 9:9/udp {allow} web:blue"),
+    )?;
+    let container = Running::find(cluster.engine(0)?, "early")?.netns;
+    echo_servers(&container, 7)?;
+
+    // This server speaks first, and masquerading keeps its port.
+    let server = container.enter(|| Ok(UdpSocket::bind("0.0.0.0:9")?))?;
+    server.set_read_timeout(Some(Duration::from_secs(1)))?;
+    let listener = udp_from(&stranger, 0, cluster.node(0).at(9))?;
+    listener.send(b"?")?;
+    server.connect(server.recv_from(&mut [0])?.1)?;
 
     let mut flows = Vec::new();
     for (client, is_allowed) in [(&stranger, false), (&friend, true)] {
@@ -336,5 +352,13 @@ fn the_flows_of_forbidden_clients_end_once_a_new_container_has_its_rules() -> Re
             Ok(Some(()))
         })?;
     }
-    Ok(())
+    server.send(b"!")?;
+    listener.send(b"?")?;
+    ensure!(server.recv(&mut [0]).is_err(), "the server has opened the way again");
+
+    // The port's next owner allows everybody.
+    cluster.docker(0, "rm -f early")?;
+    cluster.docker(0, "run -d --name next -p 7007:7 -p 7007:7/udp -p 9:9/udp web:blue")?;
+    echo_servers(&Running::find(cluster.engine(0)?, "next")?.netns, 7)?;
+    flows.iter().try_for_each(|(_, socket, _)| datagram_echoes(socket, 1))
 }
