@@ -5,8 +5,8 @@
 //! The longest prefix that contains a client decides. A list of all clients but some therefore has one entry for
 //! everyone, and one for each exception.
 //!
-//! A frontend may also have named lists, which it shares with other services. A client needs to be on only one list. Each is in
-//! the trie once, and a chain of *pairs* leads to those of one frontend (`is_listed` in `bpf/choose.h`).
+//! A frontend may also have named lists, which it shares with other services. A client needs to be on only one list.
+//! Each is in the trie once, and a chain of *pairs* leads to those of one frontend (`is_listed` in `bpf/choose.h`).
 //!
 //! A list never changes: its replacement is written in full before one update of the frontend switches to it.
 

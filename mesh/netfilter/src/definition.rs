@@ -187,8 +187,8 @@ impl Set {
         Self::new(name, format!("typeof {types}"), elements)
     }
 
-    /// Returns the command that adds the elements to a table's set. With `add element`, `nft` would first read the elements
-    /// of all sets in all tables, which takes a second for each 100,000.
+    /// Returns the command that adds the elements to a table's set. With `add element`, `nft` would first read the
+    /// elements of all sets in all tables, which takes a second for each 100,000.
     pub(crate) fn addition(&self, table: &str) -> String {
         let Self { name, declaration, elements } = self;
         format!(

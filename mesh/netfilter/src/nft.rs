@@ -21,7 +21,8 @@ const PROGRAM: &str = "nft";
 const OWN: &str = "portolan_";
 /// The table with the entries of block lists, which are too many to list.
 pub const BLOCK_LISTS_TABLE: &str = "inet portolan_lists";
-/// The table that hides the relay's restricted ports. It may have long lists too, and enforcement does not depend on it.
+/// The table that hides the relay's restricted ports. It may have long lists too, and enforcement does not depend on
+/// it.
 pub const RELAY_TABLE: &str = "inet portolan_relay";
 
 /// Runs a script as one transaction. [`crate::Table`] has the rules for its sets.

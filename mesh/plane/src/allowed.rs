@@ -1,7 +1,8 @@
 //! The clients that a service allows, in a form that many services can share.
 //!
-//! A named list may have 300,000 entries. Merging it with a service's own entries or other lists would copy it for each service,
-//! in the agent and in the kernel. So each long list stays a set of its own, and equal sets are one allocation.
+//! A named list may have 300,000 entries. Merging it with a service's own entries or other lists would copy it for each
+//! service, in the agent and in the kernel. So each long list stays a set of its own, and equal sets are one
+//! allocation.
 
 use std::{
     net::IpAddr,

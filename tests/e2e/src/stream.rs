@@ -41,7 +41,8 @@ pub fn connect(from: &Namespace, to: SocketAddr) -> Result<TcpStream> {
     })
 }
 
-/// Returns true if a SYN gets no answer. A connection that is reset just after its handshake may fail too, but not by a timeout.
+/// Returns true if connecting times out. A connection that is reset just after its handshake may fail too, but not by a
+/// timeout.
 pub fn is_silent(from: &Namespace, to: SocketAddr) -> Result<bool> {
     let attempt = || Ok(TcpStream::connect_timeout(&to, Duration::from_millis(200)));
     Ok(from.enter(attempt)?.is_err_and(|error| error.kind() == std::io::ErrorKind::TimedOut))

@@ -154,7 +154,7 @@ fn filters_are_replaced_while_packets_pass_and_leave_others_alone() {
                 "{left}"
             );
             node.set_nonblocking(false).unwrap();
-            node.recv(&mut [0]).expect("the node gets no packets after the program's removal");
+            node.recv(&mut [0]).expect("packets do not reach the node");
         });
     });
 }

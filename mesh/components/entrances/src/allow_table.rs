@@ -19,7 +19,8 @@ pub const TABLE: &str = "inet portolan_docker";
 pub struct AllowTable {
     name: &'static str,
     chains: Vec<Chain>,
-    /// The named lists that the rules refer to, each once for each IP version. A list that the node lacks allows nobody.
+    /// The named lists that the rules refer to, each once for each IP version. A list that the node lacks allows
+    /// nobody.
     lists: BTreeMap<(Family, String), Option<Arc<Clients>>>,
 }
 
@@ -56,7 +57,8 @@ impl AllowTable {
         self.is_needed().then(|| Definition::new(self.name, sets.collect(), self.chains.clone()))
     }
 
-    /// Returns the part that loads quickly, if that is not all. Each long list stays as it is in `old`, or allows nobody.
+    /// Returns the part that loads quickly, if that is not all. Each long list stays as it is in `old`, or allows
+    /// nobody.
     pub(crate) fn without_long_lists(&self, old: Option<&Self>) -> Option<Self> {
         let mut lists = self.lists.clone();
         for (key, list) in lists.iter_mut().filter(|(_, list)| list.as_deref().is_some_and(is_long))

@@ -1,7 +1,8 @@
-//! Cuts off the flows that forbidden clients have to a new container. They began before its rules were written, or with the
-//! port's last owner, and the rules let every tracked flow pass.
+//! Cuts off the flows that forbidden clients have to a new container. They began before its rules were written, or with
+//! the port's last owner, and the rules let every tracked flow pass.
 //!
-//! Such a flow gets a mark, which a table drops. If its entry were deleted, the server's next packet could create it again.
+//! Such a flow gets a mark, which a table drops. If its entry were deleted, the server's next packet could create it
+//! again.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +39,8 @@ impl EarlyFlows {
         Self { known, lists: AllowLists::default(), has_marks: table.exists(), table }
     }
 
-    /// Call this once the packet filter has the containers' rules. Frees the flows that are no longer forbidden. Blocks.
+    /// Call this once the packet filter has the containers' rules. Frees the flows that are no longer forbidden.
+    /// Blocks.
     pub(crate) fn cut_off(&mut self, all: &ContainerPorts, lists: &AllowLists, node: &NodeNetwork) {
         let all = all.by_id();
         if self.known.as_ref() == Some(all) && self.lists == *lists {
@@ -103,7 +105,8 @@ fn is_client_of(
     dialled: SocketAddr,
     node: &NodeNetwork,
 ) -> bool {
-    let (ip, port) = (dialled.ip(), (protocol, dialled.port()));
+    let ip = dialled.ip();
+    let port = (protocol, dialled.port());
     let mut bindings = container.bindings.iter().filter(|it| (it.protocol, it.port) == port);
     let is_bound = bindings.any(|binding| match binding.address {
         Some(bound) if !bound.is_unspecified() => bound == ip && !ip.is_loopback(),

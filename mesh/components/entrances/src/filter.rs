@@ -114,8 +114,8 @@ impl Rules {
         rules
     }
 
-    /// Returns the rules that `earlier` lacks. Those with long lists would refuse allowed clients at first, so only ports that
-    /// are certainly new get them. If `earlier` is incomplete, no port counts as new.
+    /// Returns the rules that `earlier` lacks. Those with long lists would refuse allowed clients at first, so only
+    /// ports that are certainly new get them. If `earlier` is incomplete, no port counts as new.
     pub(crate) fn less(
         &self,
         earlier: &Self,

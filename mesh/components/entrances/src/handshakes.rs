@@ -1,8 +1,8 @@
-//! The table that drops the SYNs which the relay's allow lists forbid. The relay sees a client only after its handshake, so
-//! scanners would list the port as open.
+//! The table that drops the SYNs which the relay's allow lists forbid. The relay sees a client only after its
+//! handshake, so scanners would list the port as open.
 //!
-//! The relay enforces the lists itself, and an outdated rule would delay allowed clients. So the agent removes the table while
-//! a long list loads, after a failure, and when it stops. After a crash, the table's lease runs out.
+//! The relay enforces the lists itself, and an outdated rule would delay allowed clients. So the agent removes the
+//! table while a long list loads, after a failure, and when it stops. After a crash, the table's lease runs out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,8 @@ use crate::{
     list::{Carrier, Entrance, Role},
 };
 
-/// The set whose element keeps the rules in force. Packets renew it, which is no change of the ruleset for other programs.
+/// The set whose element keeps the rules in force. Packets renew it, which is no change of the ruleset for other
+/// programs.
 const LEASE: &str = "typeof meta pkttype; size 4; flags dynamic,timeout; timeout 20s";
 /// The mark of those packets: `ptrl` in ASCII. Only privileged processes can set a mark.
 const RENEWAL_MARK: u32 = 0x7074_726c;
@@ -105,8 +106,8 @@ impl Handshakes {
             self.count();
             self.remove();
         } else if needs_load {
-            listeners.retain(|it| {
-                !lists.named(&it.owner.restrictions.allow_lists).any(|list| is_long(list))
+            listeners.retain(|port| {
+                !lists.named(&port.owner.restrictions.allow_lists).any(|list| is_long(list))
             });
             wanted = AllowTable::named(TABLE, chains(&listeners), lists);
         }
@@ -114,7 +115,7 @@ impl Handshakes {
         let written = self.write(wanted);
         if let Err(error) = &written {
             if !self.has_failed {
-                tracing::warn!(%error, "cannot hide restricted ports from scanners; the relay still refuses their clients");
+                tracing::warn!(%error, "cannot hide restricted ports from scanners; allow lists still apply");
             }
             self.remove();
         }
@@ -175,7 +176,8 @@ impl Drop for Handshakes {
     }
 }
 
-/// Returns the relay's TCP ports with an allow list. Those of Swarm's mesh already have a rule, which covers the relay too.
+/// Returns the relay's TCP ports with an allow list. Those of Swarm's mesh already have a rule, which covers the relay
+/// too.
 pub(crate) fn restricted_listeners(all: &[Entrance]) -> Vec<Entrance> {
     let port = |entrance: &Entrance| (entrance.family, entrance.address, entrance.port);
     let restricted = all.iter().filter(|entrance| {
@@ -214,7 +216,8 @@ fn chains(ports: &[Entrance]) -> Vec<Chain> {
     let mut refuse = Chain::new(
         "refuse",
         Family::BOTH.map(|family| {
-            let (set, ip) = (refusals(family).name, header(family));
+            let set = refusals(family).name;
+            let ip = header(family);
             format!("update @{set} {{ {ip} daddr . tcp dport counter }}")
         }),
     );

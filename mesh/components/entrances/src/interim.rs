@@ -24,7 +24,8 @@ impl Interim {
         Self { table: Table::new(&[TABLE]), written: None, may_exist: true }
     }
 
-    /// Installs the rules in `wanted` that the main table lacks while it loads `loading`. Long lists allow nobody. Blocks.
+    /// Installs the rules in `wanted` that the main table lacks while it loads `loading`. Long lists allow nobody.
+    /// Blocks.
     pub(crate) fn cover(&mut self, wanted: &Rules, loading: &Rules, lists: &AllowLists) {
         let is_long = |name: &String| lists.get(name).is_some_and(|list| is_long(list));
         let earlier = self.written.as_ref().unwrap_or(loading);

@@ -144,7 +144,8 @@ impl Entrances {
         // After a boot, the planes must not bind a port before the engine has started its container.
         follower.leave_engine_ports();
         tasks.add_endless(TASK, writer);
-        let (listeners, plane) = (follower.listeners.subscribe(), forwarding.plane.clone());
+        let listeners = follower.listeners.subscribe();
+        let plane = forwarding.plane.clone();
         tasks.add_endless(TASK, Handshakes::run(listeners, named_lists.lists(), plane));
         tasks.add_endless(TASK, follower.run(Filter::new()));
         entrances
@@ -274,7 +275,8 @@ impl Follower {
         is_current
     }
 
-    /// Runs `write` on another thread, and restricts the ports that `loading` lacks. Returns false if the inputs changed meanwhile.
+    /// Runs `write` on another thread, and restricts the ports that `loading` lacks. Returns false if the inputs
+    /// changed meanwhile.
     fn cover_during(&mut self, loading: &Rules, write: impl FnOnce() + Send) -> bool {
         let (is_writing, has_ended) = mpsc::channel::<()>();
         let (mut later, mut is_covered) = (None, false);

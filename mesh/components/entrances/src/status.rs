@@ -10,7 +10,8 @@ use crate::{knowledge::Containers, list::Entrance, owner::Owner, tables::FilterS
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Status {
     pub(crate) list: Vec<Entrance>,
-    /// The restricted containers on the host's network. Their ports are the node's own, so no filter can tell them apart.
+    /// The restricted containers on the host's network. Their ports are the node's own, so no filter can tell them
+    /// apart.
     pub(crate) on_host_network: Vec<Owner>,
     /// The ports that the engine publishes in a way that no filter covers, with their owners.
     pub(crate) unknown_ports: Vec<(Owner, String)>,

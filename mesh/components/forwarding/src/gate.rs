@@ -420,7 +420,8 @@ fn forget(gate: &BTreeSet<IpNetwork>, is_gone: impl Fn(u16) -> bool) {
     }
 }
 
-/// Returns true if the fast path leaves clients of a VPN to the kernel, which forwards their packets. It leaves containers too.
+/// Returns true if the fast path leaves clients of a VPN to the kernel, which forwards their packets. It leaves
+/// containers too.
 fn has_vpn_clients(node: &NodeNetwork) -> bool {
     let mut forwarding = node.cards.iter().filter(|(_, interface)| interface.forwards());
     forwarding.any(|(name, _)| node.forwards_ipsec || node.without_ethernet.contains(name))

@@ -138,8 +138,9 @@ pub fn forget_unanswered_flows(is_gone: impl Fn(SocketAddr) -> bool) -> io::Resu
     })
 }
 
-/// Gives a mark to the flows that `needs_mark` selects, and deletes the entries of other flows that have it. That function gets the
-/// protocol, the client, the original destination, and true if the flow has the mark. Returns the number of selected flows.
+/// Gives a mark to the flows that `needs_mark` selects, and deletes the entries of other flows that have it. That
+/// function gets the protocol, the client, the original destination, and true if the flow has the mark. Returns the
+/// number of selected flows.
 ///
 /// # Errors
 /// Fails if the kernel does not list the entries.

@@ -265,7 +265,8 @@ fn a_forbidden_client_gets_no_handshake_and_is_counted(plane: Plane) -> Result<(
     node.run(end_lease)?;
     wait_open(client, false)?;
 
-    // The next program on the port has no allow list. After a crash, the fast path would keep the port for its own lease.
+    // The next program on the port has no allow list. After a crash, the fast path would keep the port for its own
+    // lease.
     if plane == Plane::Relay {
         scene.cluster.kill_agent(0)?;
         scene.cluster.node(0).run(end_lease)?;
