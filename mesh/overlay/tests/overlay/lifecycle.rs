@@ -1,6 +1,7 @@
 //! Restarts, removals, and cleaning up.
 
 use std::{
+    collections::BTreeSet,
     io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -59,9 +60,10 @@ fn lasting(line: &str) -> String {
 }
 
 pub(crate) fn assert_same(before: &str, after: &str) {
-    let lacks = |line: &&str, other: &str| !other.lines().any(|theirs| theirs == *line);
-    let gone: Vec<&str> = before.lines().filter(|line| lacks(line, after)).collect();
-    let new: Vec<&str> = after.lines().filter(|line| lacks(line, before)).collect();
+    let before: BTreeSet<&str> = before.lines().collect();
+    let after: BTreeSet<&str> = after.lines().collect();
+    let gone: Vec<_> = before.difference(&after).collect();
+    let new: Vec<_> = after.difference(&before).collect();
     assert!(gone.is_empty() && new.is_empty(), "gone: {gone:#?}\nnew: {new:#?}");
 }
 
