@@ -21,6 +21,8 @@ use workers::{Filter, Outcome};
 /// The number of changed tasks above which a full merge is faster than looking up each task at
 /// every node.
 const FEW_TASKS: usize = 256;
+/// The same for services, each of which is compared with all others.
+const FEW_SERVICES: usize = 16;
 
 /// The records of all nodes. A single task writes them, and readers get a [`Snapshot`].
 #[derive(Debug, Clone)]
@@ -34,6 +36,8 @@ pub struct Catalog {
     revision: u64,
     /// The result of the last merge. Changes that affect only tasks and containers are applied to it directly.
     merged: Snapshot,
+    /// The services whose records have changed since the last snapshot.
+    changed_services: BTreeSet<ServiceId>,
     /// True if `merged` is outdated and a full merge is due.
     stale: bool,
 }
@@ -41,9 +45,17 @@ pub struct Catalog {
 impl Catalog {
     /// Creates an empty catalog for this node.
     pub fn new(me: NodeId) -> Self {
-        let (owners, roles, verdicts, filtered) = Default::default();
-        let merged = Snapshot::empty(me);
-        Self { owners, roles, is_new: false, verdicts, filtered, revision: 0, merged, stale: true }
+        Self {
+            owners: BTreeMap::new(),
+            roles: Arc::default(),
+            is_new: false,
+            verdicts: Verdicts::default(),
+            filtered: Outcome::default(),
+            revision: 0,
+            merged: Snapshot::empty(me),
+            changed_services: BTreeSet::new(),
+            stale: true,
+        }
     }
 
     /// Sets the roles of the members. `is_new` is true if this node has only just met its cluster. Then what it remembers is of
@@ -97,17 +109,43 @@ impl Catalog {
         visible: bool,
         changes: impl IntoIterator<Item = (RecordKey, Option<Record>)>,
     ) -> bool {
+        let changes = changes.into_iter().map(|(key, record)| (key, record.map(Held::from)));
+        self.store(owner, visible, changes)
+    }
+
+    /// Changes this node's own records of services. The snapshots share their memory with the caller.
+    pub fn change_own_services(
+        &mut self,
+        changes: impl IntoIterator<Item = (ServiceId, Option<Arc<Service>>)>,
+    ) {
+        let changes = changes
+            .into_iter()
+            .map(|(id, service)| (RecordKey::Service(id), service.map(Held::Service)));
+        self.store(self.merged.me, true, changes);
+    }
+
+    fn store(
+        &mut self,
+        owner: NodeId,
+        visible: bool,
+        changes: impl Iterator<Item = (RecordKey, Option<Held>)>,
+    ) -> bool {
         let mut all = self.owners.get(&owner).is_none_or(|o| o.visible != visible);
         let entry = self.owners.entry(owner).or_default();
         entry.visible = visible;
         let mut tasks = BTreeSet::new();
-        for (key, record) in changes {
-            let new = record.map(Held::from);
+        let mut services = BTreeSet::new();
+        for (key, new) in changes {
             if entry.records.get(&key) == new.as_ref() {
                 continue;
             }
             match &key {
                 RecordKey::Task(id) | RecordKey::Container(id) => drop(tasks.insert(id.clone())),
+                RecordKey::Service(id) => drop(services.insert(id.clone())),
+                RecordKey::Repeat(repeated) => match &**repeated {
+                    RecordKey::Service(id) => drop(services.insert(id.clone())),
+                    _ => all = true,
+                },
                 _ => all = true,
             }
             match new {
@@ -115,11 +153,17 @@ impl Catalog {
                 None => drop(entry.records.remove(&key)),
             }
         }
-        if !all && tasks.is_empty() {
+        if !all && tasks.is_empty() && services.is_empty() {
             return false;
         }
         self.revision += 1;
-        self.stale |= all || tasks.len() > FEW_TASKS;
+        // The limits of workers depend on the services, and only a full merge applies them.
+        let needs_filter = self.roles.is_restricted() && !services.is_empty();
+        self.changed_services.extend(services);
+        self.stale |= all
+            || needs_filter
+            || tasks.len() > FEW_TASKS
+            || self.changed_services.len() > FEW_SERVICES;
         for id in tasks {
             self.stale = self.stale || self.needs_filter(&id);
             if self.stale {
@@ -203,6 +247,10 @@ impl Catalog {
 
     /// Merges all records. `synced` tells if all sources have reported.
     pub fn snapshot(&mut self, synced: bool) -> Snapshot {
+        for id in std::mem::take(&mut self.changed_services) {
+            self.stale = self.stale || !self.follow_service(&id);
+        }
+
         if std::mem::take(&mut self.stale) {
             let (roles, is_new, verdicts) = (&self.roles, self.is_new, &self.verdicts);
             let filter =
@@ -216,8 +264,28 @@ impl Catalog {
                 lost_claims: self.filtered.lost_claims.clone(),
                 ..merge::merge(&owners, roles, &self.merged)
             };
+        } else if self.merged.needs_oracle() && !self.roles.is_restricted() {
+            let mut oracle = Self { stale: true, ..self.clone() };
+            assert_eq!(self.merged, oracle.snapshot(false), "the catalog has missed a change");
         }
         Snapshot { synced, ..self.merged.clone() }
+    }
+
+    /// Updates one service in the merged snapshot. Returns false if that may affect others, which needs a full merge.
+    fn follow_service(&mut self, id: &ServiceId) -> bool {
+        if !merge::merge_one_service(&self.owners, id, &mut self.merged) {
+            return false;
+        }
+
+        // The standing of a task on a silent node depends on its service's timeout.
+        if !self.merged.silent.is_empty() {
+            let tasks = self.merged.tasks.values().map(|view| &view.task);
+            let own = tasks.filter(|task| task.service.as_ref() == Some(id));
+            for task in own.map(|task| task.id.clone()).collect::<Vec<_>>() {
+                self.follow_task(&task);
+            }
+        }
+        true
     }
 
     /// Returns true if the limits of workers may affect a task, so that only a full merge gives the right result.

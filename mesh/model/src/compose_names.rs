@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{NetworkName, Service, Snapshot};
 
 /// The short names in a snapshot, in lower case.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct ComposeNames {
     /// For each network and name, the projects that have a service `PROJECT_NAME` there.
     projects: BTreeMap<NetworkName, BTreeMap<String, BTreeSet<String>>>,
@@ -32,6 +32,11 @@ impl ComposeNames {
             }
         }
         names
+    }
+
+    /// Returns true if a service adds to the names.
+    pub fn has_names_of(service: &Service) -> bool {
+        service.stack.is_some() && service.is_of_labels()
     }
 
     /// Returns true if a name leads to a service of another project on a network.

@@ -97,6 +97,64 @@ pub(super) fn merge(owners: &Owners<'_>, roles: &Arc<Roles>, last: &Snapshot) ->
     snapshot
 }
 
+/// Merges the records of one service into a snapshot that has all else. No worker may be restricted.
+///
+/// Returns false and changes nothing if the result depends on other services, or affects them.
+pub(super) fn merge_one_service(
+    owners: &BTreeMap<NodeId, Owner>,
+    id: &ServiceId,
+    snapshot: &mut Snapshot,
+) -> bool {
+    let key = RecordKey::Service(id.clone());
+    let mut declared = BTreeMap::new();
+    for (node, owner) in owners.iter().filter(|(_, owner)| !owner.has_left()) {
+        if let Some(Held::Service(service)) = owner.records.get(&key) {
+            let declarer = owner.declares(&key).then_some(*node);
+            Declared::add(&mut declared, id.clone(), declarer, service);
+        }
+    }
+
+    let known = snapshot.services.get(id);
+    let old = known.map(|view| &view.service);
+    let new = declared.get(id).map(|declared| &declared.winner).filter(|winner| !winner.removed);
+    if old.into_iter().chain(new).any(|service| concerns_others(service, snapshot)) {
+        return false;
+    }
+
+    let tasks: Vec<&Task> = if known.is_some() {
+        snapshot.tasks_of(id).map(|view| &*view.task).collect()
+    } else {
+        let all = snapshot.tasks.values().map(|view| &*view.task);
+        all.filter(|task| task.service.as_ref() == Some(id)).collect()
+    };
+    let (mut services, mut removed) = merge_services(declared, [(id, tasks)].into(), snapshot);
+    set(&mut snapshot.services, id, services.remove(id));
+    set(&mut snapshot.removed_services, id, removed.remove(id));
+    true
+}
+
+/// Returns true if a service has floating addresses, may be linked with a canary, or competes for a port or a name.
+fn concerns_others(service: &Service, snapshot: &Snapshot) -> bool {
+    let is_rival = |other: &Service| {
+        let is_contested = |port| other.ports.iter().any(|theirs| theirs.conflicts(port));
+        other.name.eq_ignore_ascii_case(&service.name)
+            || other.canary.as_ref().is_some_and(|canary| service.name.ends_with(&canary.of))
+            || service.ports.iter().any(is_contested)
+    };
+    let mut all = snapshot.services.values().map(|view| &view.service);
+
+    service.floating.is_some()
+        || service.canary.is_some()
+        || all.any(|other| is_rival(other) && other.id != service.id)
+}
+
+fn set<V: Clone>(map: &mut OrdMap<ServiceId, V>, id: &ServiceId, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(id.clone(), value),
+        None => map.remove(id),
+    };
+}
+
 /// Returns a task with the state and the standing that follow from its node. The snapshot must
 /// have the nodes and the services.
 pub(super) fn task_view(

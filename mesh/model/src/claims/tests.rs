@@ -161,7 +161,12 @@ fn nodes_that_claim_at_once_beside_a_subnet_that_others_hand_out_do_not_meet() {
         assert!(claimed.insert(slice), "{slice} is claimed twice");
     }
     let id = "web".parse().unwrap();
-    assert!(vip_range(range).contains(vip(&snapshot, &Taken::default(), &id, &app.name).unwrap()));
+    assert!(
+        vip_range(range).contains(
+            vip(&snapshot, &Taken::new(&Snapshot::empty(NodeId::of_name("n1"))), &id, &app.name)
+                .unwrap()
+        )
+    );
     // No other network may use addresses of this range.
     let other = Network {
         name: name("other"),

@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, net::Ipv4Addr};
 
 use imbl::{OrdMap, ordmap::DiffItem};
 use portolan_model::{
-    Catalog, Network, Node, NodeId, NodeSlices, NodeState, Protocol, PublishedPort, Record,
-    RecordKey, Service, Slice, Task, TaskState,
+    Canary, Catalog, Network, NetworkName, Node, NodeId, NodeSlices, NodeState, Protocol,
+    PublishedPort, Record, RecordKey, Service, ServiceAddresses, ServiceNetwork, Slice, Task,
+    TaskState,
 };
 use proptest::prelude::*;
 
@@ -50,13 +51,33 @@ fn task() -> impl Strategy<Value = Record> {
     })
 }
 
+/// Returns a service that may compete with others for its port or its name, or be their canary.
 fn service() -> impl Strategy<Value = Record> {
-    (0..3_u8, 1..4_u64, 80..83_u16, prop::bool::weighted(0.2)).prop_map(
-        |(id, version, port, removed)| {
+    let extra = prop::option::weighted(0.3, (0..4_u8, 0..3_u8));
+    (0..3_u8, 1..4_u64, 80..86_u16, prop::bool::weighted(0.2), extra).prop_map(
+        |(id, version, port, removed, extra)| {
             let mut service = Service::new(format!("s{id}").parse().unwrap());
             service.spec_version = version;
             service.ports = vec![PublishedPort::new(port, 80, Protocol::Tcp)];
+            service.networks = vec![ServiceNetwork {
+                name: NetworkName::ingress(),
+                aliases: Vec::new(),
+                vip: None,
+            }];
             service.removed = removed;
+            match extra {
+                Some((0, other)) => service.name = format!("S{other}"),
+                Some((1, other)) => {
+                    service.canary = Some(Canary { of: format!("s{other}"), share: 60 });
+                }
+                Some((2, last)) => {
+                    let ips = vec![Ipv4Addr::new(192, 0, 2, last).into()];
+                    service.floating =
+                        Some(ServiceAddresses { ips, ..ServiceAddresses::default() });
+                }
+                Some(_) => return Record::Repeat(RecordKey::Service(service.id)),
+                None => {}
+            }
             Record::Service(service)
         },
     )
@@ -133,6 +154,7 @@ fn change() -> impl Strategy<Value = Change> {
     };
     prop_oneof![
         6 => some(task().boxed()),
+        4 => some(service().boxed()),
         2 => some(record().boxed()),
         1 => (owner(), prop::bool::weighted(0.8), prop::collection::vec(record(), 0..12))
             .prop_map(|(owner, visible, records)| Change::All(owner, visible, records)),
