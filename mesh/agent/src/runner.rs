@@ -1,11 +1,15 @@
-//! The runner, the only part of the agent that writes the catalog. It collects input from gossip, health checks,
-//! namespaces and users, lets [`Node`] derive the new state, and passes that on.
+//! The runner, the only part of the agent that writes the catalog. It waits for input, lets [`Node`] derive the new state,
+//! and passes that on. [`Runner::run`] has the waiting, and [`Runner::step`] has all that follows.
 
 mod attachments;
+mod cluster;
 mod command;
 mod first_contact;
 mod gossip_records;
 mod members;
+mod observers;
+mod publisher;
+mod reasons;
 mod rejoin;
 mod saver;
 pub(super) mod state_dir;
@@ -13,87 +17,78 @@ mod wires;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use anyhow::Context;
 use forwarding::{Forwarding, overlay::OverlayHandle, planes::PlaneHandle};
-use portolan_api::{Apply, Code, Problem, Subject, TaskLocator};
-use portolan_docker::{EngineState, EngineView};
-use portolan_gossip::{Gossip, MemberState, View};
-use portolan_model::{NodeId, Record, ServiceId, TaskId, with_causes};
-use portolan_node::{AttachState, Finding, Node, ObservedOverlay, state::LocalTask};
-use portolan_plane::{FrontendAddress, PlaneKind, Server};
+use portolan_gossip::Gossip;
+use portolan_model::TaskId;
+use portolan_node::{Node, Step};
 use probes::health::HealthChecks;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
 
 use attachments::Attachments;
-use command::Refusal;
+use command::PendingStack;
 use first_contact::FirstContact;
 use gossip_records::GossipRecords;
+use publisher::Publisher;
 use rejoin::RejoinDelay;
 use saver::Saver;
 use state_dir::StateDir;
 
 pub(super) use attachments::Arrivals;
 pub(super) use command::{Command, Reply};
+pub(super) use reasons::Reasons;
 pub(super) use saver::Disk;
 pub(super) use wires::Wires;
 
 /// The name of the runner's task.
 pub(super) const TASK: &str = "the runner";
-/// The wait before the next update if nothing happens. It doubles from the first to the second value. Some updates need
-/// several rounds, for example if nodes contest one another's claims.
+/// The wait before the next step if nothing happens. It doubles from the first to the second value. Some changes need
+/// several steps, for example if nodes contest one another's claims.
 const MIN_IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The explanations that the runner gives to the other parts of the agent.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Reasons {
-    /// The problems of this node's tasks. Some of these tasks still serve.
-    pub tasks: BTreeMap<TaskId, String>,
-    /// The reasons why tasks of this node's Docker engine are not in rotation. They need not be
-    /// problems.
-    pub containers: BTreeMap<TaskId, String>,
-    /// The problems of services as Docker declares them.
-    pub services: BTreeMap<ServiceId, Vec<Finding>>,
-    /// All other problems.
-    pub problems: Vec<Problem>,
-}
-
 pub(super) struct Runner {
-    pub(super) node: Node,
-    saver: Saver,
-    gossip: Gossip,
+    node: Node,
+    wires: Wires,
     overlay: OverlayHandle,
     plane: PlaneHandle,
-    wires: Wires,
+    saver: Saver,
+    /// The other nodes' records, on their way into the catalog.
     gossip_records: GossipRecords,
-    /// True if an earlier agent left its fast path at work. This counts until the current status is
-    /// known.
-    left_at_work: bool,
-    published: Option<Vec<Record>>,
-    health: HealthChecks,
+    /// This node's records, on their way to gossip.
+    publisher: Publisher,
     attachments: Attachments,
+    health: HealthChecks,
     first_contact: FirstContact,
     rejoin: RejoinDelay,
+    /// True if an earlier agent left its fast path at work. This counts until the current status is known.
+    left_at_work: bool,
     /// The users that wait until a task is attached or fails.
     waiting: BTreeMap<TaskId, Reply<TaskId>>,
     /// The confirmations of changes. They are sent once the saver has the changes.
     answers: Vec<Box<dyn FnOnce() + Send + Sync>>,
+    /// The configured stack files that are not applied yet.
+    pending_stacks: Vec<PendingStack>,
     /// Notices for the operator about this start.
     notices: Vec<String>,
-    /// The reasons why some records of this node are not published.
-    publish_problems: Vec<String>,
-    /// The configured stack files that are not applied yet.
-    pub(super) pending_stacks: Vec<PendingStack>,
 }
 
-/// A configured stack file that is not applied yet.
-pub(super) struct PendingStack {
-    pub apply: Apply,
-    pub hash: String,
-    pub problems: Vec<String>,
+/// The reason why the runner has woken up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Wake {
+    /// A command, gossip or the runner's own work has given the node input.
+    Input,
+    /// A component has a new status, which may or may not concern the node.
+    Status,
+    Deadline,
+}
+
+/// What the loop has to know of a step.
+struct Outcome {
+    /// True if the step has changed nothing, so that another one needs a new reason.
+    is_at_rest: bool,
+    /// See [`Step::deadline_ms`].
+    deadline_ms: Option<u64>,
 }
 
 impl Runner {
@@ -109,23 +104,21 @@ impl Runner {
         node.set_roles(&roles);
         Self {
             node,
-            gossip_records: GossipRecords::new(state_dir.members().load(&roles)),
-            saver: Saver::start(state_dir),
-            gossip,
+            wires,
             overlay: forwarding.overlay.clone(),
             plane: forwarding.plane.clone(),
-            wires,
-            left_at_work,
-            published: None,
-            health: HealthChecks::default(),
+            gossip_records: GossipRecords::new(state_dir.members().load(&roles)),
+            saver: Saver::start(state_dir),
+            publisher: Publisher::new(gossip),
             attachments: Attachments::default(),
+            health: HealthChecks::default(),
             first_contact: FirstContact::default(),
             rejoin: RejoinDelay::default(),
-            answers: Vec::new(),
+            left_at_work,
             waiting: BTreeMap::new(),
-            notices: Vec::new(),
-            publish_problems: Vec::new(),
+            answers: Vec::new(),
             pending_stacks: Vec::new(),
+            notices: Vec::new(),
         }
     }
 
@@ -142,280 +135,117 @@ impl Runner {
 
     /// Runs until all senders of commands are gone, or until another part of the agent ends.
     pub(super) async fn run(mut self) -> anyhow::Result<()> {
-        let mut views = self.gossip.view();
-        let mut overlay = self.overlay.status();
-        let mut planes = self.plane.status();
-        views.mark_changed();
         self.forget_ended_processes();
         self.find_orphans();
-        let known = self.tasks_known_elsewhere();
-        self.first_contact = FirstContact::awaited(known);
-        self.settle();
+        self.first_contact = FirstContact::awaited(self.tasks_known_elsewhere());
+        self.wires.views.mark_changed();
+
+        self.observe();
+        let mut last = self.step();
         let mut rest = MIN_IDLE_INTERVAL;
-        let mut due = self.next_update(rest);
-        loop {
-            let mut has_news = true;
-            tokio::select! {
-                changed = views.changed() => {
-                    changed.map_err(|_| anyhow::anyhow!("gossip stopped"))?;
-                    let view = Arc::clone(&views.borrow_and_update());
-                    self.take_view(&view);
-                }
-                () = self.wires.bans.ended() => views.mark_changed(),
-                command = self.wires.commands.recv() => match command {
-                    Some(command) => self.command(command),
-                    None => return Ok(()),
-                },
-                known = news(&mut self.wires.docker) => self.node.set_docker(known),
-                changed = overlay.changed() => {
-                    changed.map_err(|_| anyhow::anyhow!("the overlay thread exited"))?;
-                }
-                changed = planes.changed() => {
-                    changed.map_err(|_| anyhow::anyhow!("the forwarding thread exited"))?;
-                }
-                Ok(()) = self.wires.silence.changed() => {
-                    if !self.take_silence() {
-                        continue;
-                    }
-                }
-                Ok(()) = self.wires.closed.changed() => {
-                    self.node.set_closed(self.wires.closed.borrow_and_update().clone());
-                }
-                Ok(()) = self.wires.ended.changed() => {
-                    self.node.set_ended(self.wires.ended.borrow_and_update().clone());
-                }
-                Ok(()) = self.wires.stopping.changed() => {
-                    self.node.set_stopping(self.wires.stopping.borrow_and_update().clone());
-                }
-                Ok(()) = self.wires.stand_ins.changed() => {
-                    self.node.set_listening_stand_ins(self.wires.stand_ins.borrow_and_update().clone());
-                }
-                Ok(()) = self.wires.port_readings.changed() => {
-                    self.node.set_port_readings(self.wires.port_readings.borrow_and_update().clone());
-                }
-                Ok(()) = self.wires.inventory.changed() => {
-                    let inventory = self.wires.inventory.borrow_and_update();
-                    if inventory.is_complete {
-                        self.node.set_containers(inventory.all.iter().filter_map(|it| it.record.as_ref()));
-                        self.node.set_sharers(inventory.sharers());
-                    }
-                }
-                Ok(()) = self.wires.listeners.changed() => {
-                    self.node.set_listeners(&self.wires.listeners.borrow_and_update());
-                }
-                Ok(()) = self.wires.bans_digest.changed() => self.published = None,
-                Ok(()) = self.wires.allow_lists_digest.changed() => self.published = None,
-                Ok(()) = self.wires.summaries.changed() => self.published = None,
-                Ok(()) = self.wires.verdicts.changed() => {
-                    self.node.set_verdicts(self.wires.verdicts.borrow_and_update().clone());
-                }
-                Ok(()) = self.wires.address_parts.changed() => {}
-                Ok(()) = self.wires.docker_overlays.changed() => {}
-                Some(done) = self.attachments.work.join_next() => {
-                    let (id, done) = done.map_err(|e| anyhow::anyhow!("attaching or detaching a task crashed: {e}"))?;
-                    self.done(id, done);
-                }
-                (id, outcome) = self.health.next() => {
-                    let (healthy, reason) = (outcome.is_ok(), outcome.err());
-                    if self.node.set_health(&id, healthy) {
-                        tracing::info!(task = %id, healthy, reason, "health changed");
-                    }
-                }
-                () = self.first_contact.made() => {}
-                () = self.saver.changed() => {}
-                () = sleep_until(due) => has_news = false,
+        let mut due = self.next_step(&last, rest);
+
+        while let Some(wake) = self.wait(due).await? {
+            let has_news = self.observe() || wake == Wake::Input;
+            if !has_news && wake == Wake::Status && last.is_at_rest {
+                continue;
             }
-            self.settle();
-            if !has_news && self.rejoin.is_waiting() {
-                views.mark_changed();
+            last = self.step();
+
+            if wake == Wake::Deadline && self.rejoin.is_waiting() {
+                self.wires.views.mark_changed();
             }
-            rest = if has_news { MIN_IDLE_INTERVAL } else { MAX_IDLE_INTERVAL.min(rest * 2) };
-            due = self.next_update(rest);
+            let is_idle = !has_news && wake == Wake::Deadline;
+            rest = if is_idle { MAX_IDLE_INTERVAL.min(rest * 2) } else { MIN_IDLE_INTERVAL };
+            due = self.next_step(&last, rest);
         }
+        Ok(())
     }
 
-    fn next_update(&self, rest: Duration) -> Instant {
-        let rest = if self.rejoin.is_waiting() { rejoin::POLL_INTERVAL } else { rest };
-        let deadline = self.node.next_deadline_ms();
-        let left = deadline.map(|at| Duration::from_millis(at.saturating_sub(base::now_ms())));
-        Instant::now() + left.map_or(rest, |left| left.min(rest))
-    }
+    /// Waits for one event, and gives it to the node. Returns `None` once no command can come any more.
+    async fn wait(&mut self, due: Instant) -> anyhow::Result<Option<Wake>> {
+        tokio::select! {
+            // Users.
+            command = self.wires.commands.recv() => match command {
+                Some(command) => self.command(command),
+                None => return Ok(None),
+            },
 
-    /// Removes the tasks of processes that ended while no agent ran. Their PIDs may belong to other
-    /// processes now.
-    fn forget_ended_processes(&mut self) {
-        let tasks: Vec<_> = self.node.state().tasks.values().cloned().collect();
-        // Skip containers, because Docker reports when their processes end, and tasks of stack files, which wait for a
-        // new process.
-        let others = |task: &&LocalTask| task.file.is_none() && task.docker.is_none();
-        for task in tasks.iter().filter(others) {
-            if matches!(task.place, TaskLocator::Pid(_))
-                && command::pid_started(&task.place) != task.pid_started
-            {
-                tracing::info!(task = %task.id, "removing the task because its process exited");
-                self.node.remove_task(&task.id);
+            // Other nodes. Their records count only once their bans are in force.
+            changed = self.wires.views.changed() => {
+                changed.context("gossip stopped")?;
+                self.take_view();
             }
+            () = self.wires.bans.ended() => self.take_view(),
+
+            // Docker and the components.
+            changed = self.wires.observers.changed() => return changed.map(|()| Some(Wake::Status)),
+
+            // Work that an earlier step has started.
+            Some(done) = self.attachments.work.join_next() => {
+                let (id, done) = done.context("attaching or detaching a task crashed")?;
+                self.done(id, done);
+            }
+            (id, outcome) = self.health.next() => {
+                let is_healthy = outcome.is_ok();
+                if self.node.set_health(&id, is_healthy) {
+                    tracing::info!(task = %id, healthy = is_healthy, reason = outcome.err(), "health changed");
+                }
+            }
+            () = self.first_contact.made() => {}
+            () = self.saver.changed() => {}
+
+            () = sleep_until(due) => return Ok(Some(Wake::Deadline)),
         }
+        Ok(Some(Wake::Input))
     }
 
-    /// Updates everything that depends on the latest input.
-    pub(super) fn settle(&mut self) {
-        self.let_go_of_vanished();
-        let fast_path = self.fast_path();
-        self.node.set_fast_path(fast_path.unwrap_or(self.left_at_work));
-        let (no_ipv6, ranges, addresses) = {
-            let status = self.overlay.status();
-            let status = status.borrow();
-            (status.no_ipv6.is_some(), status.ranges.clone(), status.addresses.clone())
-        };
-        self.node.set_ipv6(!no_ipv6);
-        self.node.set_lacking_ipv6(self.attachments.lacking_ipv6());
-        self.node.set_ranges(ranges);
-        self.node.set_addresses(addresses);
-        self.report_unserved();
-        self.report_encryption();
-        self.node.set_address_parts(self.wires.address_parts.borrow_and_update().clone());
-        self.take_silence();
-        self.node.settle_attachments();
-        self.node.refresh(base::now_ms());
-        self.node.store_original_bytes(|record| self.gossip_records.original_bytes(record));
-        self.apply_pending_stacks();
-        self.answer_waiting();
-        self.saver.save(self.node.state());
+    /// Derives the consequences of all input so far, and passes them on. It waits for nothing.
+    fn step(&mut self) -> Outcome {
+        let before = Arc::clone(self.node.snapshot());
+
+        // Decide. Commands that were waiting for this state may change it once more.
+        let mut step = self.step_node();
+        let has_applied = self.apply_pending_stacks();
+        if self.answer_waiting() || has_applied {
+            let next = self.step_node();
+            step.records.extend(next.records);
+            step.deadline_ms = next.deadline_ms;
+        }
+
+        // Save. This comes before the confirmations, whose receivers wait for the disk to have all that it was given.
+        let has_saved = self.saver.save(self.node.state());
         self.pass_on_members();
-        self.publish();
+
+        // Tell this node's components first, and then the other nodes, so that these send no clients too early.
+        self.share_snapshot();
+        self.publish(step.records);
+
+        // Confirm. The user's next request sees the new snapshot.
         self.answers.drain(..).for_each(|answer| answer());
+
+        // Start work on tasks. The overlay attaches a task after the snapshot that it has just got, which has its network.
+        // A task gets health checks once it is attached, and clients once it has passed them.
         self.attach_and_detach();
+        self.health.set(&self.node);
+
+        // Report, last because it describes all of the above.
         self.publish_arrivals();
         self.publish_other_tasks();
-        self.health.set(&self.node);
         base::publish(&self.wires.tracked_runs, self.node.tracked_runs());
         self.publish_reasons();
         self.wires.beat.send_replace(());
+
+        let is_at_rest = !has_saved && Arc::ptr_eq(&before, self.node.snapshot());
+        Outcome { is_at_rest, deadline_ms: step.deadline_ms }
     }
 
-    /// Answers a user. A confirmation waits for the next [`Self::settle`].
-    fn answer<T: Send + Sync + 'static>(&mut self, reply: Reply<T>, result: Result<T, Refusal>) {
-        // The user may have gone and then needs no answer.
-        if result.is_err() {
-            drop(reply.send(result));
-        } else {
-            self.answers.push(Box::new(|| drop(reply.send(result))));
-        }
+    fn step_node(&mut self) -> Step {
+        self.node.step(base::now_ms(), |record| self.gossip_records.original_bytes(record))
     }
 
-    /// Answers the users whose task is attached by now, was removed, or cannot get an address.
-    /// Removes a task that cannot get an address. [`Self::done`] answers the other users.
-    fn answer_waiting(&mut self) {
-        let waiting: Vec<TaskId> = self.waiting.keys().cloned().collect();
-        for id in waiting {
-            let attached = self.node.attach_states().get(&id) == Some(&AttachState::Attached);
-            let answer = match self.node.state().tasks.get(&id) {
-                None => Err(format!("task {id} was removed before it was attached")),
-                Some(_) if attached => Ok(id.clone()),
-                Some(_) if !self.node.snapshot().synced => continue,
-                Some(task) => match self.node.lacks_address(task) {
-                    Some(reason) => Err(reason),
-                    None => continue,
-                },
-            };
-            if answer.is_err() {
-                self.node.remove_task(&id);
-            }
-            if let Some(reply) = self.waiting.remove(&id) {
-                self.answer(reply, answer.map_err(|reason| vec![reason]));
-            }
-        }
-    }
-
-    fn take_view(&mut self, view: &View) {
-        // The cluster's ports must not open before its bans hold.
-        if self.wires.bans.delays(view) {
-            return;
-        }
-        let alive = view.members.iter().filter(|(_, member)| member.state == MemberState::Alive);
-        let alive = alive.map(|(id, _)| *id).filter(|id| *id != view.me);
-        self.rejoin.set_alive(alive.collect(), Instant::now());
-        let may_lag = || self.wires.allow_lists.may_lag();
-        if !self.node.is_synced() && self.rejoin.wait(Instant::now(), may_lag) {
-            return;
-        }
-        if view.synced {
-            self.node.set_synced(base::now_ms());
-        }
-        self.node.set_roles(&view.admitted.roles);
-        self.node.set_departed(view.departed.keys().copied().collect());
-        self.node.remember_only(|node| view.admitted.contains(node));
-        self.gossip_records.apply_to(view, self.node.catalog());
-    }
-
-    /// Gives the changed records of other nodes to the disk, and to the check of workers' tasks.
-    fn pass_on_members(&mut self) {
-        let changes = self.gossip_records.take_changes();
-        if !changes.is_empty() {
-            self.wires.held.send_replace(self.gossip_records.held().clone());
-        }
-        self.saver.save_members(changes, &self.node.snapshot().roles);
-    }
-
-    /// Returns true if the snapshot changes.
-    fn take_silence(&mut self) -> bool {
-        let silence = self.wires.silence.borrow_and_update();
-        // A drained node still serves its ports. Its record keeps the addresses that it knows from being reused.
-        let snapshot = self.node.snapshot();
-        let has_tasks = |id: &NodeId| snapshot.tasks.values().any(|task| task.node == *id);
-        let away = snapshot.away.keys().copied();
-        let drained = away.filter(|id| snapshot.is_drained(id) && !has_tasks(id)).collect();
-        self.gossip_records.apply_silence(
-            &silence,
-            &drained,
-            std::time::Instant::now(),
-            self.node.catalog(),
-        )
-    }
-
-    /// Tells the node at which published ports clients cannot connect.
-    fn report_unserved(&mut self) {
-        let status = self.plane.status();
-        let status = status.borrow();
-        let frontends = status.iter().flat_map(|status| &status.frontends);
-        let unserved = frontends.filter(|(frontend, status)| {
-            frontend.address == FrontendAddress::Node
-                && status.problem.is_some()
-                && status.server != Server::Plane(PlaneKind::Ebpf)
-        });
-        self.node.set_unserved(unserved.map(|(frontend, _)| (frontend.protocol, frontend.port)));
-    }
-
-    /// Tells the node the key of its link, and the setting of encryption once all parts and the disk have it.
-    fn report_encryption(&mut self) {
-        let overlay = self.overlay.status().borrow().encryption.clone();
-        self.node.set_tunnel_key(overlay.key);
-        let peers = self.overlay.tunnel_peers().into_iter();
-        self.node.set_observed_overlay(ObservedOverlay {
-            end: self.wires.docker_overlays.borrow_and_update().end,
-            applied: overlay.docker_applied,
-            refuses_all: overlay.docker_refuses_all,
-            contacts: peers.filter_map(|(id, peer)| peer.handshake_s.map(|_| id)).collect(),
-        });
-        let planes = self.plane.status();
-        let fast_path = planes.borrow().as_ref().map(|planes| planes.fast.encryption);
-        if fast_path.is_some_and(|setting| setting.is_none_or(|setting| setting == overlay.applied))
-            && self.disk().unsaved().is_none()
-        {
-            self.node.set_encryption_applied(overlay.applied);
-        }
-    }
-
-    /// Returns true if other nodes may rely on this node's fast path, or `None` until that is
-    /// known.
-    fn fast_path(&self) -> Option<bool> {
-        let status = self.plane.status();
-        let status = status.borrow();
-        status.as_ref()?.fast.reliable
-    }
-
-    fn publish(&mut self) {
+    /// Hands a new snapshot to the components, the overlay and the planes.
+    fn share_snapshot(&mut self) {
         let snapshot = self.node.snapshot();
         let is_new = !Arc::ptr_eq(&self.wires.snapshots.borrow(), snapshot);
         let before = is_new.then(|| self.wires.snapshots.send_replace(Arc::clone(snapshot)));
@@ -432,137 +262,11 @@ impl Runner {
         if let Some(before) = before {
             self.abort_lost(&before);
         }
-        if !self.node.is_synced() {
-            return;
-        }
-        if self.node.snapshot().nodes.len() > 1 && self.node.snapshot().synced {
-            let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
-            self.first_contact.begin(async move {
-                overlay.observed().await;
-                // After that time, clients had better reach the tasks through the relay.
-                let _is_loaded =
-                    tokio::time::timeout(first_contact::LOADING_TIMEOUT, plane.loaded()).await;
-                plane.configured().await;
-            });
-        }
-        let mut records = self.node.records(base::now_ms());
-        self.first_contact.hold_back(&mut records);
-        if self.published.as_ref() == Some(&records) {
-            return;
-        }
-        let mut encoded: BTreeMap<Bytes, Bytes> = BTreeMap::new();
-        let mut problems = Vec::new();
-        for record in &records {
-            let came = self.node.original_bytes(record).map(<[u8]>::to_vec);
-            match came.map_or_else(|| record.encode(), Ok) {
-                Ok(value) => drop(encoded.insert(record.key().encode().into(), value.into())),
-                Err(error) => problems.push(with_causes(&error)),
-            }
-        }
-        if let Some(digest) = self.wires.bans_digest.borrow().encode() {
-            encoded.insert(clients::DIGEST_KEY.into(), digest.into());
-        }
-        let digest = self.wires.allow_lists_digest.borrow().clone();
-        if !digest.is_empty() {
-            encoded.insert(allow_lists::DIGEST_KEY.into(), digest.into());
-        }
-        encoded.extend(self.wires.summaries.borrow_and_update().clone());
-        if let Err(error) = self.gossip.set_records(encoded) {
-            problems.push(with_causes(&error));
-        }
-        if problems != self.publish_problems {
-            if problems.is_empty() {
-                tracing::info!("all of this node's records are published again");
-            } else {
-                tracing::error!(?problems, "cannot publish some of this node's records");
-            }
-        }
-        (self.published, self.publish_problems) = (Some(records), problems);
     }
 
-    fn publish_reasons(&mut self) {
-        let tasks = &self.node.state().tasks;
-        self.attachments.incomplete.retain(|id, _| tasks.contains_key(id));
-        let snapshot = self.node.snapshot();
-        let tasks = self.node.state().tasks.values();
-        let tasks = tasks.filter(|_| snapshot.synced);
-        let lacking = tasks.filter_map(|task| {
-            let twin = snapshot.tasks.get(&task.id);
-            let twin = twin.filter(|twin| twin.node != snapshot.me);
-            let reason = twin.map(|twin| {
-                let other = snapshot.node_name(&twin.node);
-                format!("node {other} has a task with the same ID, and only that one is served; if one machine is a clone of the other, recreate this task")
-            });
-            Some((task.id.clone(), reason.or_else(|| self.node.lacks_address(task))?))
-        });
-        let states = self.node.attach_states().iter();
-        let pending = states.filter_map(|(id, state)| match state {
-            AttachState::Pending(reason) => Some((id.clone(), reason.clone())),
-            AttachState::Attached => None,
-        });
-        let stacks = self.pending_stacks.iter().flat_map(|stack| &stack.problems);
-        let states = [
-            (Code::StateNotSaved, self.disk().problem()),
-            (Code::TooManyRecords, self.node.lacks_room()),
-            (Code::StateLost, self.node.recovery_notice()),
-        ];
-        let own = (self.notices.iter().map(|line| (Code::StateRestored, line)))
-            .chain(states.iter().filter_map(|(code, line)| Some((*code, line.as_ref()?))))
-            .chain(self.publish_problems.iter().map(|line| (Code::RecordsNotPublished, line)))
-            .chain(stacks.map(|line| (Code::StackNotApplied, line)))
-            .map(|(code, line)| Problem::of_node(code, line));
-        let mut services: BTreeMap<ServiceId, Vec<Finding>> = BTreeMap::new();
-        let mut engine = Vec::new();
-        for finding in self.node.docker_findings() {
-            if let Some(id) = &finding.service {
-                services.entry(id.clone()).or_default().push(finding);
-            } else {
-                let subject = finding.subject.as_deref().unwrap_or(Problem::THIS_NODE);
-                engine.push(Problem::new(
-                    Code::DockerObjectInvalid,
-                    Subject::local(subject),
-                    finding.text,
-                ));
-            }
-        }
-        let lost = self.node.lost_declarations().into_iter();
-        engine.extend(
-            lost.map(|(name, text)| {
-                Problem::new(Code::DeclarationLost, Subject::service(name), text)
-            }),
-        );
-        let refused = self.node.refused().into_iter();
-        engine.extend(refused.map(|refusal| {
-            let subject = Subject::local(refusal.subject).of_service(refusal.service.as_deref());
-            Problem::new(Code::NeedsManager, subject, refusal.reason).remedy(refusal.remedy)
-        }));
-        let tasks = self.node.state().tasks.keys();
-        let containers = tasks.filter_map(|id| {
-            Some((id.clone(), self.node.why_waiting(id).or_else(|| self.health.failure(id))?))
-        });
-        let reasons = Reasons {
-            tasks: lacking.chain(self.attachments.incomplete.clone()).chain(pending).collect(),
-            containers: containers.collect(),
-            services,
-            problems: own.chain(engine).collect(),
-        };
-        self.wires.reasons.send_if_modified(|present| {
-            let changed = *present != reasons;
-            *present = reasons;
-            changed
-        });
+    fn next_step(&self, last: &Outcome, rest: Duration) -> Instant {
+        let rest = if self.rejoin.is_waiting() { rejoin::POLL_INTERVAL } else { rest };
+        let left = last.deadline_ms.map(|at| at.saturating_sub(base::now_ms()));
+        Instant::now() + left.map_or(rest, |left_ms| Duration::from_millis(left_ms).min(rest))
     }
-}
-
-/// Returns the next state of the Docker engine. Never returns if the agent does not follow an
-/// engine, or has stopped following it.
-async fn news(docker: &mut Option<watch::Receiver<EngineView>>) -> Arc<EngineState> {
-    if let Some(docker) = docker {
-        while docker.changed().await.is_ok() {
-            if let Some(known) = docker.borrow_and_update().known.clone() {
-                return known;
-            }
-        }
-    }
-    std::future::pending().await
 }

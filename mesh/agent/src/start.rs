@@ -14,7 +14,7 @@ use portolan_config::Config;
 use portolan_dns::{DnsConfig, DnsServer, Upstreams};
 use portolan_gossip::{Keyring, Limits, Timing};
 use portolan_model::{Deployment, NodeId, PlaneChoice, Remedy, TaskId};
-use portolan_node::{Identity, Node, PortLimit, state::LocalState};
+use portolan_node::{Identity, Node, PortLimit, Settings, state::LocalState};
 use portolan_overlay::VipSockets;
 use portolan_relay::{Handover, Relay, RelayConfig};
 use socket2::SockRef;
@@ -222,15 +222,18 @@ pub(super) fn node(config: &Config, state: LocalState, port_limit: PortLimit) ->
         underlay: config.announced(),
         version: VERSION.to_owned(),
     };
-    Node::new(identity, state)
-        .with_zone(config.zone.clone())
-        .with_auto_ipv6(config.auto_ipv6 && config.plane != PlaneChoice::Relay)
-        .with_ingress_calls(config.ingress_calls)
-        .with_hold(config.hold_ms)
-        .with_boot(machine::boot())
-        .with_port_limit(port_limit)
-        .with_max_records(Limits::default().own_records())
-        .with_used_ranges(used_ranges::read())
-        .with_own_end(config.public_address.map(|_| config.advertise), config.wireguard_port)
-        .with_ingress_subnet(config.ingress_subnet)
+    let settings = Settings {
+        zone: config.zone.clone(),
+        ingress_calls: config.ingress_calls,
+        auto_ipv6: config.auto_ipv6 && config.plane != PlaneChoice::Relay,
+        hold_ms: config.hold_ms,
+        ingress_subnet: config.ingress_subnet,
+        local_address: config.public_address.map(|_| config.advertise),
+        wireguard_port: config.wireguard_port,
+        boot: machine::boot(),
+        used_ranges: used_ranges::read(),
+        port_limit: Some(port_limit),
+        max_records: Some(Limits::default().own_records()),
+    };
+    Node::new(identity, settings, state)
 }

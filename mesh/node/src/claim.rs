@@ -8,16 +8,17 @@ use std::{
 
 use portolan_api::TaskLocator;
 use portolan_model::{
-    Endpoint, EndpointMode, MacAddress, NetworkName, Service, ServiceId, Snapshot, TaskId, claims,
+    Endpoint, EndpointMode, MacAddress, NetworkName, Service, ServiceId, Snapshot, TaskId,
+    claims::{self, Taken},
 };
 
-use super::{Node, state::LocalTask, tasks::is_given};
+use super::{Node, changes::Pass, state::LocalTask, tasks::is_given};
 
 impl Node {
     /// Claims what is missing. Does nothing until the cluster is known. Until then the remembered
     /// claims count.
     pub(crate) fn claim(&mut self, now_ms: u64) {
-        if !self.settled {
+        if !self.membership.is_complete {
             return;
         }
         self.declare_ingress(now_ms);
@@ -187,18 +188,27 @@ impl Node {
     /// Assigns VIPs to the services for which this node is responsible. Replaces a VIP that an
     /// older service has too.
     fn claim_vips(&mut self, snapshot: &Snapshot) {
-        let owners = vip_owners(snapshot);
-        let mine: Vec<ServiceId> = snapshot
-            .services
-            .values()
-            .filter(|view| snapshot.responsible(&view.declared_by) == Some(self.identity.id))
-            .map(|view| view.service.id.clone())
+        let mut services = self.take_changes(Pass::Vips);
+        let contested: BTreeSet<Ipv4Addr> = (services.iter())
+            .flat_map(|id| {
+                [snapshot.services.get(id).map(|view| &view.service), self.state.services.get(id)]
+            })
+            .flatten()
+            .flat_map(|service| service.networks.iter().filter_map(|place| place.vip))
             .collect();
-        let mut taken = None;
-        for id in mine {
-            let Some(service) = self.state.services.get(&id) else {
+        let holders = holders_of(&contested, snapshot);
+        let owners = vip_owners(&holders);
+        services.extend(holders.iter().map(|service| service.id.clone()));
+
+        let mut taken = Taken::new(snapshot);
+        for id in services {
+            let responsible =
+                snapshot.services.get(&id).and_then(|view| snapshot.responsible(&view.declared_by));
+            let service = self.state.services.get(&id).cloned();
+            let Some(service) = service.filter(|_| responsible == Some(self.identity.id)) else {
                 continue;
             };
+            let service = &*service;
             let mut changed = service.clone();
             for place in &mut changed.networks {
                 if swarm_gives_vip(snapshot, service, &place.name) {
@@ -213,17 +223,17 @@ impl Node {
                 {
                     place.vip
                 } else {
-                    let taken = taken.get_or_insert_with(|| claims::Taken::new(snapshot));
-                    claims::vip(snapshot, taken, &id, &place.name).ok()
+                    claims::vip(snapshot, &taken, &id, &place.name).ok()
                 };
+                if wanted && vip.is_none() {
+                    self.revisit(Pass::Vips, id.clone());
+                }
                 place.vip = vip;
             }
             if changed != *service {
                 changed.spec_version += 1;
-                if let Some(taken) = &mut taken {
-                    taken.replace(snapshot.services.get(&id), &changed);
-                }
-                self.state.services.insert(id, changed);
+                taken.replace(snapshot.services.get(&id), &changed);
+                self.store_service(changed);
             }
         }
     }
@@ -239,9 +249,20 @@ pub(crate) fn swarm_gives_vip(snapshot: &Snapshot, service: &Service, name: &Net
 /// The oldest service that has each VIP.
 type VipOwners<'a> = BTreeMap<(&'a NetworkName, Ipv4Addr), &'a Service>;
 
-fn vip_owners(snapshot: &Snapshot) -> VipOwners<'_> {
+/// Returns the services that have one of these VIPs.
+fn holders_of<'a>(vips: &BTreeSet<Ipv4Addr>, snapshot: &'a Snapshot) -> Vec<&'a Service> {
+    if vips.is_empty() {
+        return Vec::new();
+    }
+    let has_one = |service: &&Service| {
+        service.networks.iter().any(|place| place.vip.is_some_and(|vip| vips.contains(&vip)))
+    };
+    snapshot.services.values().map(|view| &*view.service).filter(has_one).collect()
+}
+
+fn vip_owners<'a>(services: &[&'a Service]) -> VipOwners<'a> {
     let mut owners = VipOwners::new();
-    for service in snapshot.services.values().map(|view| &view.service) {
+    for &service in services {
         for network in &service.networks {
             let Some(vip) = network.vip else { continue };
             let owner = owners.entry((&network.name, vip)).or_insert(service);

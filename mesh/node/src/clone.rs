@@ -3,6 +3,8 @@
 //! The clone has a copy of the original's state. If it used the copy as it is, both machines would
 //! claim the same tasks and addresses, and only one of each pair would be served.
 
+use std::sync::Arc;
+
 use portolan_model::{Setting, Stage};
 
 use super::{
@@ -20,7 +22,7 @@ impl LocalState {
         let copied = here.is_another(&self.origin);
         if copied {
             self.slices.clear();
-            self.containers.clear();
+            self.containers = Arc::default();
             self.tunnel_address = None;
             self.docker_encryption.end = None;
             self.driver.endpoints.clear();

@@ -15,16 +15,6 @@ use super::{
 const TRIED: usize = 16;
 
 impl Node {
-    /// Drains the tasks that Docker is about to stop.
-    pub fn set_stopping(&mut self, tasks: BTreeSet<TaskId>) {
-        self.stopping = tasks;
-    }
-
-    /// Sets the starting and stopping containers that accept TCP connections.
-    pub fn set_listening_stand_ins(&mut self, tasks: BTreeSet<TaskId>) {
-        self.listening_stand_ins = tasks;
-    }
-
     /// Returns the clients that a starting or stopping container takes if its service has no healthy task.
     pub(crate) fn stand_in(&self, task: &LocalTask) -> Option<StandIn> {
         task.docker.as_ref()?.labels.as_ref()?.stand_in?;
@@ -32,7 +22,7 @@ impl Node {
             && task.drain_until_ms.is_none()
             && self.state.draining_since_ms.is_none()
             && (self.health_check(task).is_none() || task.healthy == Some(true));
-        let listens = self.listening_stand_ins.contains(&task.id);
+        let listens = self.observed.listening_stand_ins.contains(&task.id);
         is_fit.then_some(if listens { StandIn::All } else { StandIn::Udp })
     }
 
@@ -57,7 +47,7 @@ impl Node {
                 // The service is not one of ours, or not known yet.
                 Some(None) => continue,
                 Some(Some(view)) if is_intruder(task, &view.service) => {
-                    self.docker_refusals.push(intruder(task, &view.service));
+                    self.engine_memory.refusals.push(intruder(task, &view.service));
                     continue;
                 }
                 Some(Some(view)) => view.service.task_networks().collect(),
@@ -207,7 +197,7 @@ impl Node {
         if let Some(reason) = &docker.reason {
             return Some(reason.clone());
         }
-        if self.stopping.contains(id) {
+        if self.observed.stopping.contains(id) {
             return Some("Docker is about to stop its container".to_owned());
         }
         let ports = self.awaited_ports(task);

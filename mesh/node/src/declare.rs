@@ -13,7 +13,7 @@ use portolan_provider::{Stack, StackNetwork};
 
 use super::{
     Node,
-    repeat::{network_key, service_key},
+    state::{network_key, service_key},
 };
 
 /// The number of published ports that a node can serve.
@@ -206,6 +206,13 @@ impl Node {
         Ok(removed)
     }
 
+    /// Stores a declaration. If it is unchanged, the state keeps sharing the old one with its clones and with the catalog.
+    pub(crate) fn store_service(&mut self, service: Service) {
+        if self.state.services.get(&service.id).is_none_or(|known| **known != service) {
+            self.state.services.insert(service.id.clone(), Arc::new(service));
+        }
+    }
+
     /// Notes the removal of a service. Call [`Self::drop_tasks_of_removed`] afterwards.
     pub(crate) fn remove_service(&mut self, service: &Service, now_ms: u64) {
         let gone = Service {
@@ -216,7 +223,7 @@ impl Node {
         let key = service_key(&gone.id);
         self.declare_here(&key);
         self.state.removals.insert(key, now_ms);
-        self.state.services.insert(gone.id.clone(), gone);
+        self.state.services.insert(gone.id.clone(), Arc::new(gone));
     }
 
     pub(crate) fn remove_network(&mut self, network: &Network, now_ms: u64) {
@@ -234,7 +241,7 @@ impl Node {
     /// Returns an error if more ports are published than this node can serve. Accepts a change that
     /// does not raise their number.
     fn check_port_limit(&self, before: usize) -> Option<DeclareError> {
-        let limit = self.port_limit?;
+        let limit = self.settings.port_limit?;
         let wanted = published_ports(&self.snapshot);
         (wanted > limit.ports && wanted > before)
             .then_some(DeclareError::TooManyPorts { wanted, limit })
@@ -425,7 +432,7 @@ impl Node {
         }
         taken.replace(snapshot.services.get(&service.id), &service);
         self.declare_here(&service_key(&service.id));
-        self.state.services.insert(service.id.clone(), service);
+        self.store_service(service);
     }
 }
 

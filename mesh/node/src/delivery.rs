@@ -21,7 +21,7 @@ impl Node {
             (None, _) => published.chain(self.checked_port(task)).collect(),
         };
         DeliveryRequest {
-            is_wanted: service.delivery_with(self.ingress_calls) == Delivery::Engine,
+            is_wanted: service.delivery_with(self.settings.ingress_calls) == Delivery::Engine,
             mesh_address: docker.mesh_address,
             targets: ranges(targets),
         }

@@ -1,21 +1,24 @@
-//! The services and networks of a Docker engine as declarations of this node. They follow the engine's latest state.
+//! The services of a Docker engine as declarations of this node. They follow the engine's latest state.
 
-use std::{collections::BTreeSet, fmt, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
 
 use portolan_docker::{
-    DesiredDriverNetwork, DesiredService, DesiredState, Origin, is_of_swarm, is_same_state,
-    next_state,
+    DesiredService, DesiredState, EngineState, Origin, is_of_swarm, is_same_state, next_state,
 };
-use portolan_model::{
-    EndpointMode, Network, NetworkName, NetworkView, NodeId, Record, Service, ServiceId, Standing,
-    claims::{self, Taken},
-};
+use portolan_model::{EndpointMode, NodeId, Record, Service, ServiceId, claims::Taken};
 
 use super::{
-    Node,
+    Node, Refused,
+    changes::Pass,
     claim::swarm_gives_vip,
     declare::{DeclareError, ports, vip},
-    repeat::{network_key, service_key},
+    hold::Succession,
+    state::service_key,
 };
 
 /// The maximum number of containers that a message names.
@@ -32,6 +35,29 @@ pub struct Finding {
     pub text: String,
 }
 
+/// What the node remembers of its last pass over the engine's state.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EngineMemory {
+    /// The parts of that state that this node cannot provide.
+    pub(crate) refusals: Vec<Finding>,
+    /// Those that it cannot provide because it is a restricted worker.
+    pub(crate) refused_labels: Vec<Refused>,
+    /// The names of Nomad's services that this node uses without their namespaces, by their full names.
+    pub(crate) short_names: BTreeMap<ServiceId, ServiceId>,
+    /// The services of labels whose last containers have ended.
+    pub(crate) successions: BTreeMap<ServiceId, Succession>,
+    /// The services that wait for no successor, because another service wants their port.
+    pub(crate) superseded: BTreeSet<ServiceId>,
+    /// The ids of the engine's services.
+    pub(crate) wanted_ids: BTreeSet<ServiceId>,
+    /// The state whose services were last declared, or `None` if some were renamed.
+    declared: Option<Arc<EngineState>>,
+    /// The services of the Swarm that could not be declared.
+    failed: Vec<Service>,
+    /// Those, and the services that are left to Docker anyway.
+    unserved: Arc<Vec<Service>>,
+}
+
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(subject) = &self.subject {
@@ -44,13 +70,13 @@ impl fmt::Display for Finding {
 impl Node {
     /// Stores the latest state of this node's engine. Every refresh applies it again, because other
     /// changes matter too: a worker may know a container before it knows its service.
-    pub fn set_docker(&mut self, known: Arc<portolan_docker::EngineState>) {
+    pub(crate) fn set_docker(&mut self, known: Arc<EngineState>) {
         self.state.images.learn(&known.observed.containers);
         self.docker = Some(known);
     }
 
     /// Returns the last state of this node's engine.
-    pub const fn docker(&self) -> Option<&Arc<portolan_docker::EngineState>> {
+    pub const fn docker(&self) -> Option<&Arc<EngineState>> {
         self.docker.as_ref()
     }
 
@@ -63,73 +89,99 @@ impl Node {
             service: finding
                 .service
                 .as_ref()
-                .map(|id| self.short_names.get(id).unwrap_or(id).clone()),
+                .map(|id| self.engine_memory.short_names.get(id).unwrap_or(id).clone()),
             subject: Some(finding.diagnostic.source.clone()),
             text: finding.diagnostic.without_source(),
         });
-        said.chain(self.docker_refusals.iter().cloned())
+        said.chain(self.engine_memory.refusals.iter().cloned())
     }
 
     /// Updates declarations and tasks to the engine's latest state. Until the engine has reported
     /// and the cluster is known, the remembered state stays.
     pub(crate) fn follow_docker(&mut self, now_ms: u64) {
-        let Some(known) = self.docker.clone().filter(|_| self.settled) else {
+        let Some(known) = self.docker.clone().filter(|_| self.membership.is_complete) else {
             return;
         };
-        let wanted = &*self.with_short_names(&known.wanted);
-        self.docker_refusals.clear();
+        let wanted = self.with_short_names(&known.wanted);
+        let unchanged = matches!(wanted, Cow::Borrowed(_)).then_some(&known);
+        let wanted = &*wanted;
+        self.engine_memory.refusals.clear();
         if self.snapshot.is_restricted_worker() {
             self.refuse_labels(wanted);
         } else {
             let swarm = known.observed.engine.swarm.as_ref();
-            self.declare_all(wanted, swarm.map(|swarm| swarm.node_id.as_str()), now_ms);
+            let swarm = swarm.map(|swarm| swarm.node_id.as_str());
+            self.declare_networks(wanted, swarm, now_ms);
+            self.declare_services(wanted, unchanged, swarm, now_ms);
+            self.withdraw_networks(wanted, swarm, now_ms);
         }
         self.rebuild(now_ms);
         self.follow_containers(wanted);
         self.compare_labels(wanted);
     }
 
-    /// Declares the engine's networks and services, and withdraws the others. `swarm` is the engine's id in its Swarm.
-    fn declare_all(&mut self, wanted: &DesiredState, swarm: Option<&str>, now_ms: u64) {
-        for network in &wanted.networks {
-            let declared = self.declare_network(network, now_ms);
-            self.note(declared, None);
-            let by = declarer(network.origin, swarm);
-            let marks = &mut self.state.docker.networks;
-            marks.insert(network.name.clone(), by);
+    /// Declares the engine's services, and withdraws the others. `source` has `wanted`, unless services were renamed.
+    fn declare_services(
+        &mut self,
+        wanted: &DesiredState,
+        source: Option<&Arc<EngineState>>,
+        swarm: Option<&str>,
+        now_ms: u64,
+    ) {
+        let mut changed = self.take_changes(Pass::Engine);
+        let last = std::mem::replace(&mut self.engine_memory.declared, source.cloned());
+        let last = last.filter(|_| !self.cursors.visits_all);
+        let has_news = !last.as_ref().zip(source).is_some_and(|(last, now)| Arc::ptr_eq(last, now));
+        if has_news {
+            let ids = wanted.services.iter().map(|wanted| wanted.service.id.clone());
+            let before = std::mem::replace(&mut self.engine_memory.wanted_ids, ids.collect());
+            changed.extend(before.difference(&self.engine_memory.wanted_ids).cloned());
+            changed.extend(new_services(last.as_deref(), wanted, swarm).cloned());
         }
-        for name in &wanted.labelled_networks {
-            let declared = self.declare_labelled_network(name, now_ms);
-            self.note(declared, None);
-        }
-        self.note_superseded(wanted);
-        let (mut taken, mut unserved) = (Taken::new(&self.snapshot), wanted.unserved.clone());
-        for service in &wanted.services {
+        let present: Vec<&DesiredService> =
+            wanted.services.iter().filter(|wanted| changed.contains(&wanted.service.id)).collect();
+
+        self.note_superseded(&present, &changed);
+        let mut taken = Taken::new(&self.snapshot);
+        let mut failed = Vec::new();
+        for service in present {
+            let id = &service.service.id;
+            // A refusal has to be reported anew each time, and its cause may end with any change.
             if self.yields(service, wanted) {
-                self.state.docker.services.remove(&service.service.id);
+                self.state.docker.services.remove(id);
+                self.revisit(Pass::Engine, id.clone());
                 continue;
             }
             let declared = self.declare_service(service, &mut taken);
-            if declared.is_err() && service.origin == Origin::Swarm {
-                // Docker runs its tasks nevertheless.
-                unserved.push(service.service.left_to_docker());
+            if declared.is_err() {
+                self.revisit(Pass::Engine, id.clone());
+                // Docker runs the tasks of a Swarm's service nevertheless.
+                let is_of_swarm = service.origin == Origin::Swarm;
+                failed.extend(is_of_swarm.then(|| service.service.left_to_docker()));
             }
-            self.note(declared, Some(&service.service.id));
+            self.note(declared, Some(id));
+
             let by = declarer(service.origin, swarm);
-            let marks = &mut self.state.docker.services;
-            marks.insert(service.service.id.clone(), by);
+            if self.state.docker.services.get(id) != Some(&by) {
+                self.state.docker.services.insert(id.clone(), by);
+            }
+        }
+
+        if has_news || failed != self.engine_memory.failed {
+            let all = wanted.unserved.iter().chain(&failed).cloned().map(shortened);
+            self.engine_memory.unserved = Arc::new(all.collect());
+            self.engine_memory.failed = failed;
         }
         if !is_nameless(swarm) {
-            self.state.unserved = unserved.into_iter().map(shortened).collect();
+            self.state.unserved = Arc::clone(&self.engine_memory.unserved);
         }
         self.forget_successions();
-        self.withdraw_services(wanted, swarm, now_ms);
-        self.withdraw_networks(wanted, swarm, now_ms);
+        self.withdraw_services(changed, wanted, swarm, now_ms);
     }
 
-    fn note(&mut self, declared: Result<(), DeclareError>, service: Option<&ServiceId>) {
+    pub(crate) fn note(&mut self, declared: Result<(), DeclareError>, service: Option<&ServiceId>) {
         if let Err(error) = declared {
-            self.docker_refusals.push(Finding {
+            self.engine_memory.refusals.push(Finding {
                 service: service.cloned(),
                 subject: error.subject(),
                 text: error.without_subject(),
@@ -157,7 +209,11 @@ impl Node {
                  of container {} apply; change the file, or run `portolan rm {name}` to use all labels again",
                 containers.join(", ")
             );
-            self.docker_refusals.push(Finding { service: Some(id.clone()), subject: None, text });
+            self.engine_memory.refusals.push(Finding {
+                service: Some(id.clone()),
+                subject: None,
+                text,
+            });
         }
         true
     }
@@ -209,6 +265,9 @@ impl Node {
                 let before = present.or(removed).map(AsRef::as_ref);
                 // If the network is not declared yet, the service gets its VIP later.
                 place.vip = vip(&snapshot, taken, before, &wanted.service, place).unwrap_or(None);
+                if place.vip.is_none() {
+                    self.revisit(Pass::Engine, id.clone());
+                }
             }
         }
         if let Some(present) = present
@@ -228,132 +287,22 @@ impl Node {
             taken.replace(view, &service);
         }
         self.declare_here(&service_key(id));
-        self.state.services.insert(id.clone(), service);
+        self.store_service(service);
         Ok(())
     }
 
     /// Returns true if another manager decides about a declaration. During an upgrade, managers may translate the same
     /// state of Docker differently. They would overrule one another for ever.
-    fn another_decides(&self, of: Origin, declared_by: Option<&BTreeSet<NodeId>>) -> bool {
+    pub(crate) fn another_decides(
+        &self,
+        of: Origin,
+        declared_by: Option<&BTreeSet<NodeId>>,
+    ) -> bool {
         let first = declared_by.and_then(|by| self.snapshot.responsible(by));
         of == Origin::Swarm && first.is_some_and(|first| first != self.identity.id)
     }
 
-    fn declare_network(
-        &mut self,
-        wanted: &DesiredDriverNetwork,
-        now_ms: u64,
-    ) -> Result<(), DeclareError> {
-        let snapshot = Arc::clone(&self.snapshot);
-        let name = &wanted.name;
-        let view = snapshot.networks.get(name);
-        let present = view.map(|view| &view.network);
-        let present = present.filter(|network| network.spec_version > 0);
-        let removed = snapshot.removed_networks.get(name);
-        let outdated = present.or(removed).filter(|known| {
-            let known = (known.spec_version, known.created_ms);
-            let others = view.is_some_and(|view| self.others_declare(&view.declared_by));
-            !others && is_of_new_swarm(known, (wanted.spec_version, wanted.created_ms))
-        });
-        let version = version(
-            wanted.spec_version,
-            present.map(|network| network.spec_version),
-            removed.map(|network| network.spec_version),
-            wanted.origin,
-        );
-        // Docker cannot change a network, so this version cannot collide with a later one of
-        // Docker's.
-        let next = outdated.map(|known| next_state(known.spec_version));
-        let Some(version) = next.or(version) else {
-            return Ok(());
-        };
-        let same = present.filter(|present| is_same_state(present.spec_version, version));
-        let subnet = match (wanted.subnet, same) {
-            (Some(subnet), _) => subnet,
-            (None, Some(present)) => present.subnet,
-            (None, None) => claims::subnet(&snapshot, name)?,
-        };
-        self.check_subnet(name, subnet, same.is_none())?;
-        let mut network = Network {
-            name: name.clone(),
-            vni: wanted.vni.unwrap_or_else(|| {
-                same.map_or_else(|| claims::vni(&snapshot, name), |present| present.vni)
-            }),
-            subnet,
-            internal: wanted.internal,
-            encrypted: wanted.encrypted,
-            spec_version: version,
-            created_ms: same
-                .map_or(wanted.created_ms, |present| present.created_ms.min(wanted.created_ms)),
-            removed: false,
-            stack: None,
-            own_range: Some(match same.and_then(|present| present.own_range) {
-                Some(range) => range,
-                None => claims::own_range(&snapshot, name, subnet)?,
-            }),
-        };
-        if let Some(present) = present
-            && **present != network
-            && present.spec_version == version
-        {
-            if self.another_decides(wanted.origin, view.map(|view| &view.declared_by)) {
-                network = (**present).clone();
-            } else {
-                network.spec_version += 1;
-            }
-        }
-        self.declare_here(&network_key(name));
-        self.state.networks.insert(name.clone(), network);
-        // The next declaration must avoid this subnet.
-        self.rebuild(now_ms);
-        Ok(())
-    }
-
-    /// Declares a network that only labels name, unless it exists. Its version is low, so that every declaration by an
-    /// operator or by Docker replaces it.
-    fn declare_labelled_network(
-        &mut self,
-        name: &NetworkName,
-        now_ms: u64,
-    ) -> Result<(), DeclareError> {
-        let snapshot = Arc::clone(&self.snapshot);
-        let view = snapshot.networks.get(name);
-        // Another network may have taken its subnet before the nodes heard of each other.
-        let collides = view.is_some_and(|view| {
-            let mine = self.state.docker.networks.get(name) == Some(&None);
-            mine && !view.problems.is_empty() && !self.others_declare(&view.declared_by)
-        });
-        if view.is_some_and(NetworkView::is_declared) && !collides {
-            return Ok(());
-        }
-        let known = view.map(|view| &view.network);
-        let network = match known.filter(|_| !collides) {
-            // The node that declared it has left.
-            Some(known) => Network::clone(known),
-            None => Network {
-                name: name.clone(),
-                vni: claims::vni(&snapshot, name),
-                subnet: claims::subnet(&snapshot, name)?,
-                internal: false,
-                encrypted: false,
-                spec_version: known
-                    .or(snapshot.removed_networks.get(name))
-                    .map_or(1, |known| known.spec_version + 1),
-                created_ms: known.map_or(now_ms, |known| known.created_ms),
-                removed: false,
-                stack: None,
-                own_range: None,
-            },
-        };
-        self.declare_here(&network_key(name));
-        self.state.docker.networks.insert(name.clone(), None);
-        self.state.networks.insert(name.clone(), network);
-        // The next declaration must avoid this subnet, and services get a VIP in it.
-        self.rebuild(now_ms);
-        Ok(())
-    }
-
-    fn others_declare(&self, declared_by: &BTreeSet<NodeId>) -> bool {
+    pub(crate) fn others_declare(&self, declared_by: &BTreeSet<NodeId>) -> bool {
         declared_by
             .iter()
             .any(|node| *node != self.identity.id && !self.snapshot.away.contains_key(node))
@@ -362,14 +311,22 @@ impl Node {
     /// Removes the services that this engine declared and does not declare any more. A service that
     /// its Swarm has dropped goes at once. A service declared by labels goes when it has no tasks
     /// left, and expects none. If the node has left the Swarm of a service, it leaves the declaration to other nodes.
-    fn withdraw_services(&mut self, wanted: &DesiredState, swarm: Option<&str>, now_ms: u64) {
+    fn withdraw_services(
+        &mut self,
+        changed: BTreeSet<ServiceId>,
+        wanted: &DesiredState,
+        swarm: Option<&str>,
+        now_ms: u64,
+    ) {
         let snapshot = Arc::clone(&self.snapshot);
-        let declared: BTreeSet<&ServiceId> =
-            wanted.services.iter().map(|it| &it.service.id).collect();
-        for (id, by) in self.state.docker.services.clone() {
-            if declared.contains(&id) {
+        for id in changed {
+            let by = self.state.docker.services.get(&id).cloned();
+            let Some(by) = by.filter(|_| !self.engine_memory.wanted_ids.contains(&id)) else {
                 continue;
-            }
+            };
+            // Its end may only be a matter of time.
+            self.revisit(Pass::Engine, id.clone());
+
             let view = snapshot.services.get(&id);
             // An operator may have taken over a service that labels declared.
             let view = view.filter(|view| by.is_some() || view.service.is_of_labels());
@@ -394,52 +351,23 @@ impl Node {
         }
         self.drop_tasks_of_removed();
     }
+}
 
-    /// Does the same as [`Self::withdraw_services`] for networks. A network that a service uses
-    /// stays.
-    fn withdraw_networks(&mut self, wanted: &DesiredState, swarm: Option<&str>, now_ms: u64) {
-        let snapshot = Arc::clone(&self.snapshot);
-        for (name, by) in self.state.docker.networks.clone() {
-            if wanted.networks.iter().any(|w| w.name == name)
-                || wanted.labelled_networks.contains(&name)
-            {
-                continue;
-            }
-            let Some(view) = snapshot.networks.get(&name) else {
-                self.state.docker.networks.remove(&name);
-                continue;
-            };
-            let used = self.uses_network(&name);
-            let over = match &by {
-                Some(by) if Some(by.as_str()) == swarm => wanted.knows_swarm,
-                Some(_) if is_nameless(swarm) => false,
-                Some(_) => {
-                    self.state.docker.networks.remove(&name);
-                    self.leave_to_others(network_key(&name), by);
-                    continue;
-                }
-                None => true,
-            };
-            if over && !used {
-                self.state.docker.networks.remove(&name);
-                // An operator or a Swarm may have declared the network of a label since then.
-                let by_engine =
-                    view.network.own_range.is_some() && !is_of_swarm(view.network.spec_version);
-                if by.is_none() && !by_engine {
-                    self.leave_to_others(network_key(&name), None);
-                } else {
-                    self.remove_network(&view.network, now_ms);
-                }
-            }
-        }
-    }
+/// Returns the services that an engine wants and did not want like this in its last state.
+fn new_services<'a>(
+    last: Option<&'a EngineState>,
+    wanted: &'a DesiredState,
+    swarm: Option<&str>,
+) -> impl Iterator<Item = &'a ServiceId> {
+    // The engine's id in its Swarm is stored with each of them.
+    let last = last.filter(|last| {
+        last.observed.engine.swarm.as_ref().map(|swarm| swarm.node_id.as_str()) == swarm
+    });
+    let known = last.into_iter().flat_map(|last| &last.wanted.services);
+    let known: BTreeMap<_, _> = known.map(|service| (&service.service.id, service)).collect();
 
-    fn uses_network(&self, name: &NetworkName) -> bool {
-        let mut services = self.snapshot.services.values();
-        let mut tasks = self.snapshot.tasks.values().filter(|view| view.standing != Standing::Lost);
-        services.any(|view| view.service.networks.iter().any(|n| n.name == *name))
-            || tasks.any(|view| view.endpoint(name.as_str()).is_some())
-    }
+    let is_new = move |service: &&DesiredService| known.get(&service.service.id) != Some(service);
+    wanted.services.iter().filter(is_new).map(|service| &service.service.id)
 }
 
 /// Drops allowed clients, ports and then virtual addresses of an unserved service until it fits into a record.
@@ -464,7 +392,7 @@ fn turn(known: Option<&Service>, origin: Origin) -> u32 {
 }
 
 /// Returns the declarer: this node's identity in the Swarm, or `None` for the engine alone.
-fn declarer(origin: Origin, swarm: Option<&str>) -> Option<String> {
+pub(crate) fn declarer(origin: Origin, swarm: Option<&str>) -> Option<String> {
     match origin {
         Origin::Swarm => swarm.map(str::to_owned),
         Origin::Engine => None,
@@ -473,20 +401,25 @@ fn declarer(origin: Origin, swarm: Option<&str>) -> Option<String> {
 
 /// Returns true if the engine is in a Swarm but does not report its identity there, as before it is
 /// unlocked. The identity may be the same as before.
-fn is_nameless(swarm: Option<&str>) -> bool {
+pub(crate) fn is_nameless(swarm: Option<&str>) -> bool {
     swarm.is_some_and(str::is_empty)
 }
 
 /// Returns true if the requested object belongs to another Swarm than the known object of the same
 /// name. Each pair is the version and the time of creation. Versions rise within a Swarm, so a
 /// lower version with a later creation means another Swarm.
-fn is_of_new_swarm(known: (u64, u64), asked: (u64, u64)) -> bool {
+pub(crate) fn is_of_new_swarm(known: (u64, u64), asked: (u64, u64)) -> bool {
     is_of_swarm(known.0) && is_of_swarm(asked.0) && asked.0 < known.0 && asked.1 > known.1
 }
 
 /// Returns the version for a declaration that is requested in version `asked`. Returns `None` if
 /// the known declaration is later, or if its removal stands.
-fn version(asked: u64, present: Option<u64>, removed: Option<u64>, origin: Origin) -> Option<u64> {
+pub(crate) fn version(
+    asked: u64,
+    present: Option<u64>,
+    removed: Option<u64>,
+    origin: Origin,
+) -> Option<u64> {
     match (present, removed) {
         (Some(present), _) if is_same_state(present, asked) => Some(present),
         (Some(present), _) => (present < asked).then_some(asked),

@@ -15,7 +15,7 @@ use super::Node;
 const PHASE_MS: u64 = 1_000;
 
 /// What the agent sees of Docker and of the tunnel.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedOverlay {
     /// The node's end, or `None` while that is not known.
     pub end: Option<Result<Vtep, DockerUnfit>>,
@@ -28,9 +28,8 @@ pub struct ObservedOverlay {
 }
 
 /// The parts of the node's progress that are not saved.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Transition {
-    observed: ObservedOverlay,
     /// The time of the last step, in Unix milliseconds.
     since_ms: u64,
     /// True if no agent follows this one.
@@ -38,11 +37,6 @@ pub(crate) struct Transition {
 }
 
 impl Node {
-    /// Sets what the agent sees of Docker and of the tunnel.
-    pub fn set_observed_overlay(&mut self, observed: ObservedOverlay) {
-        self.transition.observed = observed;
-    }
-
     /// Sets the cluster's goal for Docker's networks, unless a later one is known.
     pub fn advance_docker_encryption(&mut self, setting: DockerSetting) {
         let own = &mut self.state.docker_encryption;
@@ -56,7 +50,7 @@ impl Node {
 
     pub(crate) fn follow_docker_encryption(&mut self, now_ms: u64) {
         self.advance_docker_encryption(self.snapshot.docker_setting());
-        if !self.settled {
+        if !self.membership.is_complete {
             return;
         }
         let (stage, mut part) = (self.snapshot.encryption().stage, self.state.docker_encryption);
@@ -65,7 +59,7 @@ impl Node {
             part.setting = part.setting.next(DockerGoal::Off);
         }
         let is_asked = matches!(part.setting.goal, DockerGoal::Survey | DockerGoal::On);
-        (part.end, part.unfit) = match self.transition.observed.end {
+        (part.end, part.unfit) = match self.observed.overlay.end {
             _ if !is_asked && part.phase == Plain => (None, None),
             Some(Ok(end)) => (Some(end), None),
             // A change of the routes must not lead to clear text.
@@ -85,14 +79,14 @@ impl Node {
         if phase != part.phase {
             self.transition.since_ms = now_ms;
         }
-        let refuses_all = phase == Sealed && self.transition.observed.refuses_all;
+        let refuses_all = phase == Sealed && self.observed.overlay.refuses_all;
         self.state.docker_encryption = DockerPart { phase, refuses_all, ..part };
     }
 
     fn next_phase(&self, part: DockerPart) -> DockerPhase {
         let is_wanted = part.setting.goal == DockerGoal::On && !self.transition.is_last;
         match (is_wanted, part.phase) {
-            (true, phase) if self.transition.observed.applied != phase => phase,
+            (true, phase) if self.observed.overlay.applied != phase => phase,
             (true, Ready) if !self.reaches_docker_peers() => Ready,
             (false, Plain | Ready) => Plain,
             (true, Plain) | (false, Sending) => Ready,
@@ -103,9 +97,8 @@ impl Node {
 
     /// Returns true if the tunnel works to all nodes that wait for this one. Otherwise clear text serves their containers better.
     fn reaches_docker_peers(&self) -> bool {
-        let works = |id| {
-            self.transition.observed.contacts.contains(id) && !self.snapshot.silent.contains(id)
-        };
+        let works =
+            |id| self.observed.overlay.contacts.contains(id) && !self.snapshot.silent.contains(id);
         let peers = self.snapshot.docker_peers();
         let mut waiting = peers.iter().filter(|(_, (_, phase))| *phase > Plain);
         waiting.all(|(id, _)| self.snapshot.away.contains_key(id) || works(id))

@@ -26,20 +26,20 @@ impl Node {
     }
 
     /// Sets the containers that share a namespace, each with the record of that namespace.
-    pub fn set_sharers<'a>(&mut self, sharers: impl Iterator<Item = (&'a TaskId, &'a Container)>) {
-        let restrictions = |(id, namespace): (&TaskId, &Container)| {
+    pub(crate) fn set_sharers(&mut self, sharers: Vec<(TaskId, Container)>) {
+        let restrictions = |(id, namespace): (TaskId, Container)| {
             let record = Container {
                 // The relay applies the namespace's `from` for each of its tasks.
-                rules: namespace.rules.clone(),
-                project: namespace.project.clone(),
-                project_services: namespace.project_services.clone(),
+                rules: namespace.rules,
+                project: namespace.project,
+                project_services: namespace.project_services,
                 is_internal: namespace.is_internal,
-                private_ports: namespace.private_ports.clone(),
+                private_ports: namespace.private_ports,
                 ..Container::new(id.clone())
             };
-            (id.clone(), record.shortened())
+            (id, record.shortened())
         };
-        self.sharers = sharers.map(restrictions).collect();
+        self.sharers = sharers.into_iter().map(restrictions).collect();
     }
 
     /// Returns the records of the containers. Those for tasks come when a drain begins, so that other nodes have them at its end.

@@ -2,8 +2,6 @@
 //! and takes a switch on to its next stage. Every node does the last, so a switch ends even if the node that began it
 //! dies.
 
-use std::net::IpAddr;
-
 use portolan_model::{Encryption, Setting, TunnelAddress};
 
 use super::Node;
@@ -11,35 +9,7 @@ use super::Node;
 /// The longest wait for nodes that do not confirm a stage, in milliseconds. They catch up when they return.
 const STAGE_TIMEOUT_MS: u64 = 10_000;
 
-/// The parts of the node's end of the tunnel that are not saved.
-#[derive(Debug, Default)]
-pub(crate) struct OwnEnd {
-    /// The node's address on its link, if it is behind 1:1 NAT.
-    pub(crate) local: Option<IpAddr>,
-    port: u16,
-    key: Option<[u8; 32]>,
-    applied: Setting,
-    /// The setting at the last refresh, and the time of its beginning in Unix milliseconds.
-    since: (Setting, u64),
-}
-
 impl Node {
-    /// Publishes the node's address behind 1:1 NAT, and the UDP port of WireGuard.
-    #[must_use]
-    pub fn with_own_end(self, local: Option<IpAddr>, port: u16) -> Self {
-        Self { own_end: OwnEnd { local, port, ..OwnEnd::default() }, ..self }
-    }
-
-    /// Sets the public key of the node's WireGuard link.
-    pub const fn set_tunnel_key(&mut self, key: Option<[u8; 32]>) {
-        self.own_end.key = key;
-    }
-
-    /// Confirms that the kernel and the disk have a setting.
-    pub const fn set_encryption_applied(&mut self, setting: Setting) {
-        self.own_end.applied = setting;
-    }
-
     /// Sets the cluster's state of encryption, unless it is further already.
     pub fn advance_encryption(&mut self, setting: Setting) {
         self.state.encryption = self.state.encryption.max(setting);
@@ -48,9 +18,9 @@ impl Node {
     pub(crate) fn follow_encryption(&mut self, now_ms: u64) {
         let setting = self.snapshot.encryption();
         self.advance_encryption(setting);
-        let (before, since_ms) = self.own_end.since;
+        let (before, since_ms) = self.encryption_since;
         let since_ms = if before == setting { since_ms.min(now_ms) } else { now_ms };
-        self.own_end.since = (setting, since_ms);
+        self.encryption_since = (setting, since_ms);
         if setting.stage.has_tunnel()
             && !self.snapshot.tunnel_ends().contains_key(&self.identity.id)
         {
@@ -61,7 +31,7 @@ impl Node {
             self.state.tunnel_address =
                 ip.map(|ip| TunnelAddress { ip, claimed_ms: now_ms, is_label });
         }
-        if let Some(stage) = setting.stage.next().filter(|_| self.settled)
+        if let Some(stage) = setting.stage.next().filter(|_| self.membership.is_complete)
             // A restricted worker that went ahead would look behind to the others.
             && (self.snapshot.behind_in_encryption().next().is_none() && !self.snapshot.is_restricted_worker()
                 || now_ms - since_ms >= STAGE_TIMEOUT_MS)
@@ -72,20 +42,19 @@ impl Node {
 
     /// Returns the time at which the present stage ends without the confirmation of all nodes.
     pub(crate) fn encryption_deadline_ms(&self) -> Option<u64> {
-        let (setting, since_ms) = self.own_end.since;
+        let (setting, since_ms) = self.encryption_since;
         setting.stage.next().map(|_| since_ms + STAGE_TIMEOUT_MS)
     }
 
     pub(crate) fn encryption_record(&self) -> Encryption {
-        let OwnEnd { port, key, applied, .. } = self.own_end;
         let (setting, address) = (self.state.encryption, self.state.tunnel_address);
         let swarm = self.docker.as_ref().and_then(|known| known.observed.engine.swarm.as_ref());
         Encryption {
             setting,
-            applied,
+            applied: self.observed.applied_encryption,
             address,
-            key,
-            port,
+            key: self.observed.tunnel_key,
+            port: self.settings.wireguard_port,
             docker: Some(self.state.docker_encryption),
             swarm_port: swarm.and_then(|swarm| swarm.data_path_port),
         }

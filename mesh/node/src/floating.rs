@@ -1,8 +1,8 @@
 //! The node's records about floating addresses: the commands that it repeats, and its own parts.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
-use portolan_model::{AddressDeclaration, AddressOptions, AddressPart, Floating, Record};
+use portolan_model::{AddressDeclaration, AddressOptions, Floating, Record};
 
 use super::{Node, declare::next_version};
 
@@ -15,11 +15,6 @@ impl Node {
         let known = self.snapshot.addresses.get(&ip).and_then(|view| view.declaration.as_ref());
         let version = next_version(known.map_or(0, |known| known.version), now_ms);
         self.state.floating.insert(ip, AddressDeclaration { version, options });
-    }
-
-    /// Sets this node's parts in all addresses.
-    pub fn set_address_parts(&mut self, parts: BTreeMap<IpAddr, AddressPart>) {
-        self.state.address_parts = parts;
     }
 
     /// Repeats the latest command about each address.

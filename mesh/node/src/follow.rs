@@ -1,12 +1,14 @@
 //! Following the declarations of other nodes, and removing what has expired.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use portolan_model::{NetworkName, ServiceId, TaskId};
+use portolan_model::{NetworkName, Service, ServiceId, TaskId};
 
 use super::{
     AttachState, Node,
-    repeat::{KEEP_UNUSED_MS, network_key, service_key},
+    changes::Pass,
+    repeat::KEEP_UNUSED_MS,
+    state::{Repeated, network_key, service_key, service_of_key},
 };
 
 /// The minimum time for which a removal is published, so that every node learns of it.
@@ -20,7 +22,7 @@ impl Node {
     /// Publishes the current version of everything declared on this node, and of all services and
     /// networks that its tasks use. So these outlive the node that declared them.
     pub(crate) fn follow_declarations(&mut self, now_ms: u64) {
-        let snapshot = std::sync::Arc::clone(&self.snapshot);
+        let snapshot = Arc::clone(&self.snapshot);
         let tasks = self.state.tasks.values();
         let mut used: BTreeSet<ServiceId> = tasks.filter_map(|task| task.service.clone()).collect();
         // The copies of restricted workers count nowhere else, so signers keep what any task uses.
@@ -31,8 +33,11 @@ impl Node {
         let of_cluster: Vec<_> =
             of_cluster.filter(|view| !view.tasks.is_empty()).map(|view| &view.service).collect();
         used.extend(of_cluster.iter().map(|service| service.id.clone()));
-        let services: BTreeSet<ServiceId> =
-            self.state.services.keys().chain(&used).cloned().collect();
+        let mut services = self.take_changes(Pass::Declarations);
+        // Whether a repeated service stays depends on the tasks and on the time.
+        services.extend(self.state.repeated.keys().filter_map(|key| service_of_key(key)));
+        services.retain(|id| self.state.services.contains_key(id));
+        services.extend(used.iter().cloned());
         for id in services {
             let key = service_key(&id);
             if !self.keeps(&key, used.contains(&id), now_ms) {
@@ -46,7 +51,7 @@ impl Node {
             self.note_rollback(winner, now_ms);
             self.publish_copy_of_service(winner);
             if self.state.services.get(&id) != Some(winner) {
-                self.state.services.insert(id.clone(), (**winner).clone());
+                self.state.services.insert(id.clone(), Arc::clone(winner));
             }
             if winner.removed {
                 self.state.removals.entry(key).or_insert(now_ms);
@@ -88,6 +93,11 @@ impl Node {
         }
     }
 
+    /// Stops saying that tasks of other nodes have ended, once those nodes no longer publish them.
+    pub(crate) fn forget_ended(&mut self) {
+        self.ended.retain(|task| self.catalog.has_task(task));
+    }
+
     /// Removes the tasks whose services are removed.
     pub(crate) fn drop_tasks_of_removed(&mut self) {
         let services = &self.state.services;
@@ -98,7 +108,7 @@ impl Node {
     /// Marks tasks that serve without a health check as healthy. If the service gets a health check
     /// later, they stay in rotation until its first result.
     pub(crate) fn trust_unchecked(&mut self) {
-        let snapshot = std::sync::Arc::clone(&self.snapshot);
+        let snapshot = Arc::clone(&self.snapshot);
         let tasks = self.state.tasks.values();
         let awaited = tasks.filter(|task| self.awaits_port(task));
         let awaited: BTreeSet<TaskId> = awaited.map(|task| task.id.clone()).collect();
@@ -132,29 +142,22 @@ impl Node {
                 since + KEEP_MISSING_MS <= now_ms || (all_here && since + KEEP_REMOVAL_MS <= now_ms)
             })
         };
+        self.expire_removed_services(over);
+
         let (removals, catalog) = (&self.state.removals, &self.catalog);
-        // The removal of a stopped service tells the DNS servers that its project still has this name.
-        let stopped = self.docker.as_ref().map(|engine| &engine.observed.compose_services);
-        let is_stopped = |(project, name): (&str, &str)| {
-            stopped.is_none_or(|all| all.contains(&(project.to_owned(), name.to_owned())))
-        };
-        self.state.services.retain(|id, service| {
-            !service.removed
-                || service.compose_name().is_some_and(is_stopped)
-                || !over(removals.get(&format!("service {id}")))
-                || catalog.repeats_older_service(me, service)
-        });
         self.state.networks.retain(|name, network| {
             !network.removed
-                || !over(removals.get(&format!("network {name}")))
+                || !over(removals.get(&network_key(name)))
                 || catalog.repeats_older_network(me, name, network.spec_version)
         });
-        let services = self.state.services.values().filter(|service| service.removed);
-        let networks = self.state.networks.values().filter(|network| network.removed);
-        let noted: BTreeSet<String> = (services.map(|service| service_key(&service.id)))
-            .chain(networks.map(|network| network_key(&network.name)))
-            .collect();
-        self.state.removals.retain(|key, _| noted.contains(key));
+        let removed = self.state.networks.values().filter(|network| network.removed);
+        let noted: BTreeSet<String> = removed.map(|network| network_key(&network.name)).collect();
+        // The keys of networks come before those of services.
+        let notes = self.state.removals.keys().take_while(|key| service_of_key(key).is_none());
+        for key in notes.filter(|key| !noted.contains(*key)).cloned().collect::<Vec<_>>() {
+            self.state.removals.remove(&key);
+        }
+
         let tasks = self.state.tasks.values();
         let mut used = self.driver_networks();
         used.extend(tasks.flat_map(|task| task.networks.iter().cloned()));
@@ -165,6 +168,43 @@ impl Node {
             }
             now_ms < *held.unused_since_ms.get_or_insert(now_ms) + KEEP_SLICE_MS
         });
+    }
+
+    /// Forgets the removals of services that no node needs any more. `is_over` judges the time of a removal.
+    fn expire_removed_services(&mut self, is_over: impl Fn(Option<&u64>) -> bool) {
+        let mut services = self.take_changes(Pass::Expiry);
+        let old = self.state.removals.iter().filter(|(_, since)| is_over(Some(since)));
+        services.extend(old.filter_map(|(key, _)| service_of_key(key)));
+
+        for id in services {
+            let key = service_key(&id);
+            let Some(removed) = self.state.services.get(&id).filter(|service| service.removed)
+            else {
+                self.state.removals.remove(&key);
+                continue;
+            };
+            if !is_over(self.state.removals.get(&key)) {
+                continue;
+            }
+
+            if self.is_stopped(removed)
+                || self.catalog.repeats_older_service(self.identity.id, removed)
+            {
+                self.revisit(Pass::Expiry, id);
+            } else {
+                self.state.services.remove(&id);
+                self.state.removals.remove(&key);
+            }
+        }
+    }
+
+    /// Returns true if a removed service may still have stopped containers here. Its removal then tells the DNS servers that
+    /// its project still has this name.
+    fn is_stopped(&self, service: &Service) -> bool {
+        let known = self.docker.as_ref().map(|engine| &engine.observed.compose_services);
+        service.compose_name().is_some_and(|(project, name)| {
+            known.is_none_or(|all| all.contains(&(project.to_owned(), name.to_owned())))
+        })
     }
 
     /// Returns all times at which something expires.
@@ -190,17 +230,26 @@ impl Node {
         for (task, longest) in self.state.tasks.values_mut().zip(longest) {
             task.drain_until_ms = task.drain_until_ms.map(|until| until.min(longest));
         }
-        self.synced_ms = self.synced_ms.map(|since| since.min(now_ms));
+        self.membership.synced_ms = self.membership.synced_ms.map(|since| since.min(now_ms));
         let state = &mut self.state;
         let unused = state.slices.values_mut().map(|held| &mut held.unused_since_ms);
-        let repeated = state.repeated.values_mut();
-        let repeated = repeated.map(|held| &mut held.unused_since_ms);
-        let unused = unused.chain(repeated);
         for since in unused.chain([&mut state.draining_since_ms]) {
             *since = since.map(|since| since.min(now_ms));
         }
-        for since in state.removals.values_mut().chain(state.missing.values_mut()) {
+        for since in state.missing.values_mut() {
             *since = now_ms.min(*since);
+        }
+
+        for (key, repeated) in &state.repeated.clone() {
+            if repeated.unused_since_ms > Some(now_ms) {
+                let repeated = Repeated { unused_since_ms: Some(now_ms), ..repeated.clone() };
+                state.repeated.insert(key.clone(), repeated);
+            }
+        }
+        for (key, since) in &state.removals.clone() {
+            if *since > now_ms {
+                state.removals.insert(key.clone(), now_ms);
+            }
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use portolan_docker::DesiredState;
-use portolan_model::{PublishedPort, Service, ServiceView};
+use portolan_docker::DesiredService;
+use portolan_model::{PublishedPort, Service, ServiceId, ServiceView};
 
 use crate::Node;
 
@@ -20,31 +20,25 @@ pub(crate) struct Succession {
 }
 
 impl Node {
-    /// Sets the default of the option `hold`.
-    #[must_use]
-    pub const fn with_hold(mut self, hold_ms: u32) -> Self {
-        self.hold_ms = hold_ms;
-        self
-    }
-
     /// Returns true if a service that this node's containers declared has no task, and none is about to come.
     pub(crate) fn is_abandoned(&mut self, view: &ServiceView, now_ms: u64) -> bool {
         let id = &view.service.id;
         if !view.tasks.is_empty() {
             return false;
         }
-        if self.superseded.contains(id) {
+        if self.engine_memory.superseded.contains(id) {
             return true;
         }
 
         let service = &view.service;
-        let regular_ms = u64::from(service.effective_hold_ms(self.hold_ms));
+        let regular_ms = u64::from(service.effective_hold_ms(self.settings.hold_ms));
         let is_extended =
             regular_ms > 0 && service.hold_ms.is_none() && self.snapshot.awaits_first_check(view);
         let mut projects = self.docker.iter().flat_map(|engine| &engine.observed.starting_projects);
         let is_announced = projects.any(|project| service.stack.as_ref() == Some(project));
 
         let succession = self
+            .engine_memory
             .successions
             .entry(id.clone())
             .or_insert(Succession { since_ms: now_ms, wait_ms: regular_ms });
@@ -65,21 +59,28 @@ impl Node {
     ///
     /// Call this before the engine's services are declared. A service that already competed for the port is no successor,
     /// or it would take the port during every redeployment.
-    pub(crate) fn note_superseded(&mut self, wanted: &DesiredState) {
+    ///
+    /// `changed` has all services that are new or gone, and `present` has those of them that the engine wants.
+    pub(crate) fn note_superseded(
+        &mut self,
+        present: &[&DesiredService],
+        changed: &BTreeSet<ServiceId>,
+    ) {
         let declared = &self.state.docker.services;
-        let present: BTreeSet<_> =
-            wanted.services.iter().map(|wanted| &wanted.service.id).collect();
-        self.superseded.retain(|id| declared.contains_key(id) && !present.contains(id));
+        let memory = &mut self.engine_memory;
+        let is_absent =
+            |id: &ServiceId| declared.contains_key(id) && !memory.wanted_ids.contains(id);
+        memory.superseded.retain(is_absent);
 
         let is_known = |id| declared.contains_key(id) || self.snapshot.services.contains_key(id);
-        let new = wanted.services.iter().filter(|wanted| !is_known(&wanted.service.id));
+        let new = present.iter().filter(|wanted| !is_known(&wanted.service.id));
         let new_ports: Vec<&PublishedPort> = new.flat_map(|new| &new.service.ports).collect();
         let is_wanted = |port| new_ports.iter().any(|new| new.excludes(port));
 
-        let absent = declared.keys().filter(|id| !present.contains(id));
+        let absent = changed.iter().filter(|id| is_absent(id));
         for view in absent.filter_map(|id| self.snapshot.services.get(id)) {
             if view.ports.iter().any(is_wanted) {
-                self.superseded.insert(view.service.id.clone());
+                memory.superseded.insert(view.service.id.clone());
             }
         }
     }
@@ -87,11 +88,16 @@ impl Node {
     /// Forgets the services that have a task again, or are gone.
     pub(crate) fn forget_successions(&mut self) {
         let services = &self.snapshot.services;
-        self.successions.retain(|id, _| services.get(id).is_some_and(|it| it.tasks.is_empty()));
+        self.engine_memory
+            .successions
+            .retain(|id, _| services.get(id).is_some_and(|it| it.tasks.is_empty()));
     }
 
     /// Returns the times at which [`Self::is_abandoned`] becomes true.
     pub(crate) fn hold_deadlines(&self) -> impl Iterator<Item = u64> + '_ {
-        self.successions.values().map(|succession| succession.since_ms + succession.wait_ms)
+        self.engine_memory
+            .successions
+            .values()
+            .map(|succession| succession.since_ms + succession.wait_ms)
     }
 }

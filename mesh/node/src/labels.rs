@@ -49,22 +49,25 @@ impl Node {
 
     /// Takes the namespace out of the names of Nomad's services, unless another namespace has the same name.
     pub(crate) fn with_short_names<'a>(&mut self, all: &'a DesiredState) -> Cow<'a, DesiredState> {
-        self.short_names = all.short_names.clone();
-        self.short_names.retain(|long, _| self.snapshot.tasks_of(long).next().is_none());
-        let names = self.short_names.iter();
+        self.engine_memory.short_names = all.short_names.clone();
+        self.engine_memory
+            .short_names
+            .retain(|long, _| self.snapshot.tasks_of(long).next().is_none());
+        let names = self.engine_memory.short_names.iter();
         let kept = names.filter(|(long, short)| self.keeps_name(all, long, short));
-        self.short_names = kept.map(|(long, short)| (long.clone(), short.clone())).collect();
-        if self.short_names.is_empty() {
+        self.engine_memory.short_names =
+            kept.map(|(long, short)| (long.clone(), short.clone())).collect();
+        if self.engine_memory.short_names.is_empty() {
             return Cow::Borrowed(all);
         }
         let mut all = all.clone();
         for service in all.services.iter_mut().map(|wanted| &mut wanted.service) {
-            if let Some(short) = self.short_names.get(&service.id) {
+            if let Some(short) = self.engine_memory.short_names.get(&service.id) {
                 (service.id, service.name) = (short.clone(), short.to_string());
             }
         }
         for id in all.tasks.iter_mut().filter_map(|task| task.service.as_mut()) {
-            *id = self.short_names.get(id).unwrap_or(id).clone();
+            *id = self.engine_memory.short_names.get(id).unwrap_or(id).clone();
         }
         Cow::Owned(all)
     }
@@ -95,12 +98,14 @@ impl Node {
         let views = services.into_iter().filter_map(|id| self.snapshot.services.get(id));
         let names = OnceCell::new();
         let findings = views.flat_map(|view| {
-            let names = names.get_or_init(|| ComposeNames::of(&self.snapshot));
+            // Only names on a network can be ambiguous, and collecting them visits all services.
+            let names = (!view.service.networks.is_empty())
+                .then(|| names.get_or_init(|| ComposeNames::of(&self.snapshot)));
             let texts = [
                 self.disagreement(view),
                 self.shared_slot(view),
                 self.different_images(view),
-                names.ambiguity_for(&view.service),
+                names.and_then(|names| names.ambiguity_for(&view.service)),
             ];
             let service = Some(view.service.id.clone());
             texts.into_iter().flatten().map(move |text| Finding {
@@ -110,7 +115,7 @@ impl Node {
             })
         });
         let findings: Vec<Finding> = findings.collect();
-        self.docker_refusals.extend(findings);
+        self.engine_memory.refusals.extend(findings);
     }
 
     /// Returns the tasks of a service that are not about to end.

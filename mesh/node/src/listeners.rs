@@ -1,6 +1,6 @@
 //! The tasks that get IPv6 clients because they listen on `[::]`. Only these tasks get an IPv6 address.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use portolan_model::{Listeners, PlaneChoice, TaskId};
 use portolan_provider::TaskLocator;
@@ -8,15 +8,8 @@ use portolan_provider::TaskLocator;
 use crate::{Node, state::LocalTask};
 
 impl Node {
-    /// Turns `ipv6_clients = "auto"` on or off.
-    #[must_use]
-    pub const fn with_auto_ipv6(mut self, is_on: bool) -> Self {
-        self.auto_ipv6 = is_on;
-        self
-    }
-
     /// Stores the sockets that were found. A port that is closed for now keeps its last finding.
-    pub fn set_listeners(&mut self, found: &BTreeMap<TaskId, Listeners>) {
+    pub(crate) fn set_listeners(&mut self, found: &BTreeMap<TaskId, Listeners>) {
         for (id, new) in found {
             let Some(task) = self.state.tasks.get_mut(id) else { continue };
             let known = task.listeners.get_or_insert_default();
@@ -29,11 +22,6 @@ impl Node {
                 known.sort();
             }
         }
-    }
-
-    /// Sets the tasks whose interfaces have no IPv6 address yet. Other nodes must not send them IPv6 clients.
-    pub fn set_lacking_ipv6(&mut self, tasks: BTreeSet<TaskId>) {
-        self.lacking_ipv6 = tasks;
     }
 
     /// Sets [`LocalTask::has_ipv6`].
@@ -50,8 +38,8 @@ impl Node {
         let may_take_ipv6 = view.port_owners().any(|owner| {
             !owner.ports.is_empty() && owner.plane != PlaneChoice::Relay && !owner.refuses_ipv6
         });
-        (self.auto_ipv6
-            && self.ipv6
+        (self.settings.auto_ipv6
+            && self.observed.ipv6
             && may_take_ipv6
             && !matches!(task.place, TaskLocator::Address(_)))
         .then(|| task.listeners.clone().unwrap_or_default())
@@ -59,11 +47,13 @@ impl Node {
 
     /// Returns the sockets for a task's record. Until a restarted agent knows a canary's primary, these are the stored ones.
     pub(crate) fn published_listeners(&self, task: &LocalTask) -> Option<Listeners> {
-        let uses_stored =
-            self.auto_ipv6 && self.ipv6 && task.has_ipv6 && self.awaits_primary(&task.id);
+        let uses_stored = self.settings.auto_ipv6
+            && self.observed.ipv6
+            && task.has_ipv6
+            && self.awaits_primary(&task.id);
         let stored = task.listeners.as_ref().filter(|_| uses_stored);
         let mut listeners = self.listeners(task).or_else(|| stored.cloned())?;
-        if self.lacking_ipv6.contains(&task.id) {
+        if self.observed.lacking_ipv6.contains(&task.id) {
             listeners.ipv6.clear();
         }
         Some(listeners)

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use portolan_model::{OpenPorts, ServiceId, Snapshot, TaskId, TaskState};
 
-use crate::{Node, state::LocalTask};
+use crate::{Node, changes::Pass, state::LocalTask};
 
 /// How long a service's first task has to open another port, after its last one.
 const NEXT_PORT_TIMEOUT_MS: u64 = 5000;
@@ -35,14 +35,13 @@ pub enum PortPhase {
 }
 
 /// The ports of this node's tasks, and those of each service's earlier tasks.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct PortTracker {
-    readings: BTreeMap<TaskId, PortReading>,
     tasks: BTreeMap<TaskId, Tracked>,
     usual: BTreeMap<ServiceId, Vec<u16>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Tracked {
     started_ms: u64,
     /// The time since which the task is opening its ports: its start, or the closing of a watched port.
@@ -58,11 +57,6 @@ struct Tracked {
 }
 
 impl Node {
-    /// Stores the latest readings of the tasks in [`Self::tracked_runs`].
-    pub fn set_port_readings(&mut self, readings: BTreeMap<TaskId, PortReading>) {
-        self.port_tracker.readings = readings;
-    }
-
     /// Returns the tasks whose sockets have to be read, each with its start.
     pub fn tracked_runs(&self) -> BTreeMap<TaskId, (u64, PortPhase)> {
         let tasks = self.port_tracker.tasks.iter();
@@ -71,7 +65,9 @@ impl Node {
 
     /// Applies the readings and the time.
     pub(crate) fn follow_open_ports(&mut self, now_ms: u64) {
-        self.port_tracker.learn(&self.snapshot);
+        for id in self.take_changes(Pass::OpenPorts) {
+            self.port_tracker.learn(&self.snapshot, id);
+        }
 
         let mut containers = self.docker.iter().flat_map(|engine| &engine.observed.containers);
         let is_podman = containers.any(|container| container.of_podman);
@@ -83,7 +79,7 @@ impl Node {
             let mut tracked = known.unwrap_or_else(|| Tracked::new(started_ms, now_ms));
             tracked.is_watched = is_podman && self.has_own_hold(task);
 
-            let reading = self.port_tracker.readings.get(&task.id);
+            let reading = self.observed.port_readings.get(&task.id);
             if let Some(reading) = reading.filter(|reading| reading.started_ms == started_ms) {
                 tracked.take(reading, now_ms);
             }
@@ -103,7 +99,7 @@ impl Node {
         let docker = task.docker.as_ref().filter(|docker| !docker.checked)?;
         let view = self.snapshot.services.get(task.service.as_ref()?)?;
         let called = view.port_owners().filter(|owner| owner.has_vips());
-        let hold_ms = called.map(|owner| owner.hold_ms.unwrap_or(self.hold_ms)).max()?;
+        let hold_ms = called.map(|owner| owner.hold_ms.unwrap_or(self.settings.hold_ms)).max()?;
 
         (hold_ms > 0 && self.health_check(task).is_none())
             .then_some((docker.started_ms, hold_ms.into()))
@@ -123,19 +119,24 @@ impl PortTracker {
         self.tasks.values().filter(|task| task.ports.is_opening).map(|task| task.deadline_ms)
     }
 
-    /// Remembers the ports of each service's running tasks, on whichever node.
-    fn learn(&mut self, snapshot: &Snapshot) {
-        self.usual.retain(|id, _| snapshot.services.contains_key(id));
-        for (id, _) in snapshot.services.iter().filter(|(_, view)| view.service.has_vips()) {
-            let healthy = snapshot.tasks_of(id).filter(|view| view.state == TaskState::Healthy);
-            let all = healthy.filter_map(|view| view.task.open_ports.as_ref());
-            let settled = all.filter(|ports| !ports.is_opening);
-            if let Some(ports) = settled.max_by_key(|ports| ports.tcp.len()) {
-                let usual = self.usual.entry(id.clone()).or_default();
-                // A version that hangs before it listens says nothing about the next one.
-                if !ports.tcp.is_empty() {
-                    usual.clone_from(&ports.tcp);
-                }
+    /// Remembers the ports of a service's running tasks, on whichever node.
+    fn learn(&mut self, snapshot: &Snapshot, id: ServiceId) {
+        let Some(view) = snapshot.services.get(&id) else {
+            self.usual.remove(&id);
+            return;
+        };
+        if !view.service.has_vips() {
+            return;
+        }
+
+        let healthy = snapshot.tasks_of(&id).filter(|view| view.state == TaskState::Healthy);
+        let all = healthy.filter_map(|view| view.task.open_ports.as_ref());
+        let settled = all.filter(|ports| !ports.is_opening);
+        if let Some(ports) = settled.max_by_key(|ports| ports.tcp.len()) {
+            let usual = self.usual.entry(id).or_default();
+            // A version that hangs before it listens says nothing about the next one.
+            if !ports.tcp.is_empty() {
+                usual.clone_from(&ports.tcp);
             }
         }
     }

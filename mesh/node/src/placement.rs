@@ -8,15 +8,11 @@ use super::Node;
 const ZONE_LENGTH: usize = 128;
 
 impl Node {
-    /// Publishes the zone in the node's configuration.
-    #[must_use]
-    pub fn with_zone(self, zone: Option<String>) -> Self {
-        Self { zone, ..self }
-    }
-
     /// Publishes what the Swarm says about the members. Until the engine has reported, the remembered state stays.
     pub(crate) fn follow_placements(&mut self) {
-        let Some(known) = self.docker.as_ref().filter(|_| self.settled) else { return };
+        let Some(known) = self.docker.as_ref().filter(|_| self.membership.is_complete) else {
+            return;
+        };
         // A manager always publishes itself. That tells others to ignore the outdated records of absent managers.
         let own_id = known.observed.engine.swarm.as_ref().map(|swarm| &swarm.node_id);
         let special = known.observed.nodes.iter().filter(|listed| {

@@ -179,6 +179,9 @@ impl Node {
     /// Returns the records of containers on Docker's networks. Skips addresses that are already in
     /// records of tasks.
     pub(crate) fn driver_records(&self, tasks: &[Task]) -> Vec<Task> {
+        if self.state.driver.endpoints.is_empty() {
+            return Vec::new();
+        }
         let told: BTreeSet<_> = tasks
             .iter()
             .flat_map(|task| &task.endpoints)

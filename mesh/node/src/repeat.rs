@@ -4,33 +4,26 @@
 //! A repeated declaration does not take a port, name or subnet from the declarations of their
 //! owners (`mesh/model/src/catalog`). It ends when nothing on this node uses it any more.
 
+use std::sync::Arc;
+
 use portolan_docker::is_of_swarm;
-use portolan_model::{Network, NetworkName, Record, RecordKey, Service, ServiceId};
+use portolan_model::{Network, NetworkName, Record, RecordKey, Service};
 
 use super::{
     Node,
-    state::{LocalState, Repeated},
+    changes::Pass,
+    state::{LocalState, Repeated, network_key, service_key},
 };
 
 /// The time for which an unused declaration is still repeated, in milliseconds. A task may be about
 /// to be replaced.
 pub(crate) const KEEP_UNUSED_MS: u64 = 10 * 60 * 1000;
 
-/// Returns the key of a service in the maps that contain services and networks.
-pub(crate) fn service_key(id: &ServiceId) -> String {
-    format!("service {id}")
-}
-
-/// Returns the key of a network in the same maps.
-pub(crate) fn network_key(name: &NetworkName) -> String {
-    format!("network {name}")
-}
-
 /// Decodes the repeated services from their original bytes. An older version has stored only the
 /// fields that it knew. A copy without the others could replace the declaration on every node,
 /// because both have the same version.
 pub(crate) fn decode_again(state: &mut LocalState) {
-    let original = |stored: &Service| {
+    let original = |stored: &Arc<Service>| {
         let came = &state.repeated.get(&service_key(&stored.id))?.came;
         match Record::decode(&RecordKey::Service(stored.id.clone()), came) {
             Ok(Record::Service(service)) if service.version() == stored.version() => Some(service),
@@ -39,19 +32,36 @@ pub(crate) fn decode_again(state: &mut LocalState) {
     };
     let originals: Vec<Service> = state.services.values().filter_map(original).collect();
     for service in originals {
-        state.services.insert(service.id.clone(), service);
+        state.services.insert(service.id.clone(), Arc::new(service));
     }
 }
 
 impl Node {
     /// Stores the original bytes of the repeated declarations. `find` returns the bytes of another
     /// node's record with the same content.
-    pub fn store_original_bytes(&mut self, find: impl Fn(&Record) -> Option<Vec<u8>>) {
-        for record in self.repeated_records() {
-            if self.original_bytes(&record).is_none()
-                && let Some(repeated) = self.state.repeated.get_mut(&key_of(&record))
-            {
-                repeated.came = find(&record).unwrap_or_default();
+    pub(crate) fn store_original_bytes(&mut self, find: impl Fn(&Record) -> Option<Vec<u8>>) {
+        let changed = self.take_changes(Pass::OriginalBytes);
+        let state = &self.state;
+        let services = (changed.iter())
+            .filter(|id| state.repeated.contains_key(&service_key(id)))
+            .filter_map(|id| Some(Record::Service(Service::clone(state.services.get(id)?))));
+        let networks = (state.networks.values())
+            .filter(|network| state.repeated.contains_key(&network_key(&network.name)))
+            .map(|network| Record::Network(network.clone()));
+        let lacking: Vec<Record> = services
+            .chain(networks)
+            .filter(|record| self.original_bytes(record).is_none())
+            .collect();
+
+        for record in lacking {
+            let found = find(&record);
+            if let Some(repeated) = self.state.repeated.get_mut(&key_of(&record)) {
+                repeated.came = found.clone().unwrap_or_default();
+            }
+            match (found, record) {
+                (Some(_), record) => self.own_records.publish_again(record),
+                (None, Record::Service(service)) => self.revisit(Pass::OriginalBytes, service.id),
+                (None, _) => {}
             }
         }
     }
@@ -63,37 +73,21 @@ impl Node {
         same.then_some(came)
     }
 
-    /// Returns the records that mark the repeated declarations.
-    pub(crate) fn repeats(&self) -> impl Iterator<Item = Record> + use<> {
-        let records = self.repeated_records().into_iter();
-        records.map(|record| Record::Repeat(record.key()))
-    }
-
-    fn repeated_records(&self) -> Vec<Record> {
-        let (state, repeated) = (&self.state, &self.state.repeated);
-        let services =
-            state.services.values().filter(|it| repeated.contains_key(&service_key(&it.id)));
-        let networks =
-            state.networks.values().filter(|it| repeated.contains_key(&network_key(&it.name)));
-        let services = services.cloned().map(Record::Service);
-        services.chain(networks.cloned().map(Record::Network)).collect()
-    }
-
     /// Returns false if a declaration is only repeated and no longer needed.
     pub(crate) fn keeps(&mut self, key: &str, used: bool, now_ms: u64) -> bool {
-        let swarm = self.state.repeated.get(key).and_then(|it| it.swarm.as_deref());
-        let left = swarm.is_some_and(|swarm| self.has_left(swarm));
-        let Some(repeated) = self.state.repeated.get_mut(key) else {
+        let Some(repeated) = self.state.repeated.get(key) else {
             return true;
         };
-        if used {
-            repeated.unused_since_ms = None;
-            return true;
-        }
-        let since = *repeated.unused_since_ms.get_or_insert(now_ms);
-        let keeps = !left && now_ms < since + KEEP_UNUSED_MS;
+        let has_left = repeated.swarm.as_deref().is_some_and(|swarm| self.has_left(swarm));
+        let unused_since_ms = (!used).then(|| repeated.unused_since_ms.unwrap_or(now_ms));
+        let keeps =
+            unused_since_ms.is_none_or(|since| !has_left && now_ms < since + KEEP_UNUSED_MS);
+
         if !keeps {
             self.state.repeated.remove(key);
+        } else if repeated.unused_since_ms != unused_since_ms {
+            let repeated = Repeated { unused_since_ms, ..repeated.clone() };
+            self.state.repeated.insert(key.to_owned(), repeated);
         }
         keeps
     }
@@ -104,8 +98,8 @@ impl Node {
     pub(crate) fn publish_copy_of_service(&mut self, service: &Service) {
         let key = service_key(&service.id);
         let known = self.state.services.get(&service.id);
-        let of_operator =
-            known.is_some_and(Service::is_operators) && !self.state.repeated.contains_key(&key);
+        let of_operator = known.is_some_and(|known| known.is_operators())
+            && !self.state.repeated.contains_key(&key);
         let own = self.state.docker.services.contains_key(&service.id) || of_operator;
         let own = own && !self.snapshot.is_restricted_worker();
         self.publish_copy(key, own || service.removed, service.spec_version);
@@ -135,8 +129,11 @@ impl Node {
 
     /// Notes that this node itself declares or removes an object from now on.
     pub(crate) fn declare_here(&mut self, key: &str) {
-        self.state.removals.remove(key);
-        self.state.repeated.remove(key);
+        // Even the removal of a missing key would end the sharing with the state's clones.
+        if self.state.removals.contains_key(key) || self.state.repeated.contains_key(key) {
+            self.state.removals.remove(key);
+            self.state.repeated.remove(key);
+        }
     }
 
     /// Leaves the declaration of an object to other nodes, because this node has left the Swarm for

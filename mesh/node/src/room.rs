@@ -3,23 +3,27 @@
 use super::{
     Node,
     declare::DeclareError,
-    repeat::{network_key, service_key},
+    state::{network_key, service_key},
 };
 
 impl Node {
-    /// Sets the number of records of one node that this node can hold.
-    #[must_use]
-    pub fn with_max_records(self, most: usize) -> Self {
-        Self { max_records: u32::try_from(most).unwrap_or(u32::MAX), ..self }
-    }
-
     /// Returns the number of this node's records, without the notes of removals.
     pub fn needed_records(&self) -> usize {
+        let services = self.state.services.values().filter(|service| !service.removed).count();
+        self.count_records(services, self.container_records().count())
+    }
+
+    /// Returns true if all records certainly fit, including the notes of removals. This visits none of them.
+    fn has_ample_room(&self) -> bool {
         let state = &self.state;
-        let services = state.services.values().filter(|service| !service.removed).count();
+        let containers = state.containers.len() + state.tasks.len();
+        self.count_records(state.services.len(), containers) + state.removals.len() <= self.room().0
+    }
+
+    fn count_records(&self, services: usize, containers: usize) -> usize {
+        let state = &self.state;
         let networks = state.networks.values().filter(|network| !network.removed).count();
-        let tasks =
-            state.tasks.len() + state.driver.endpoints.len() + self.container_records().count();
+        let tasks = state.tasks.len() + state.driver.endpoints.len() + containers;
         let others = 1
             + self.address_records().count()
             + state.placements.len()
@@ -30,11 +34,14 @@ impl Node {
 
     /// Returns an error if a member cannot hold this node's records. Accepts a change that does not raise their number.
     pub fn check_room(&self, before: usize) -> Result<(), DeclareError> {
+        if self.has_ample_room() {
+            return Ok(());
+        }
         let (wanted, (most, node)) = (self.needed_records(), self.room());
         if wanted <= most.max(before) {
             return Ok(());
         }
-        let remedy = if most < self.max_records as usize {
+        let remedy = if most < self.settings.record_limit() as usize {
             "upgrade that node first"
         } else {
             "apply some of the services on another node"
@@ -50,6 +57,9 @@ impl Node {
     /// Drops the oldest notes of removals until all records fit. Notes against which a node still publishes a declaration
     /// go last.
     pub(crate) fn make_room(&mut self) {
+        if self.has_ample_room() {
+            return;
+        }
         let free = self.room().0.saturating_sub(self.needed_records());
         let (me, catalog, state) = (self.identity.id, &self.catalog, &mut self.state);
         let Some(excess) = state.removals.len().checked_sub(free).filter(|excess| *excess > 0)
@@ -68,7 +78,11 @@ impl Node {
             state.removals.remove(key);
         }
         let removals = &state.removals;
-        state.services.retain(|id, it| !it.removed || removals.contains_key(&service_key(id)));
+        for (id, service) in &state.services.clone() {
+            if service.removed && !removals.contains_key(&service_key(id)) {
+                state.services.remove(id);
+            }
+        }
         state.networks.retain(|name, it| !it.removed || removals.contains_key(&network_key(name)));
     }
 
@@ -76,7 +90,8 @@ impl Node {
     fn room(&self) -> (usize, &str) {
         let nodes = self.snapshot.nodes.values().chain(self.snapshot.away.values());
         let limits = nodes.filter_map(|node| Some((node.max_records?, node.name.as_str())));
-        let (most, node) = limits.min().unwrap_or((self.max_records, &self.identity.name));
+        let (most, node) =
+            limits.min().unwrap_or((self.settings.record_limit(), &self.identity.name));
         (most as usize, node)
     }
 }

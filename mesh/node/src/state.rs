@@ -5,8 +5,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
+    sync::Arc,
 };
 
+use imbl::OrdMap;
 use ipnetwork::Ipv4Network;
 use portolan_api::TaskLocator;
 use portolan_docker::KnownImages;
@@ -137,7 +139,7 @@ pub struct DockerTask {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerDeclared {
     /// The declared services.
-    pub services: BTreeMap<ServiceId, Option<String>>,
+    pub services: OrdMap<ServiceId, Option<String>>,
     /// The declared networks.
     pub networks: BTreeMap<NetworkName, Option<String>>,
 }
@@ -231,6 +233,9 @@ mod hexadecimal {
 }
 
 /// Everything that a node remembers.
+///
+/// Whatever grows with the cluster's services is shared between clones. So a clone is cheap, and a comparison skips what
+/// has not changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalState {
     format: u32,
@@ -249,14 +254,14 @@ pub struct LocalState {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_left: bool,
     /// The services that this node publishes: its own and the repeated ones.
-    pub services: BTreeMap<ServiceId, Service>,
+    pub services: OrdMap<ServiceId, Arc<Service>>,
     /// The networks that this node publishes, likewise.
     pub networks: BTreeMap<NetworkName, Network>,
     /// The repeated declarations, by kind and name.
     #[serde(default)]
-    pub repeated: BTreeMap<String, Repeated>,
+    pub repeated: OrdMap<String, Repeated>,
     /// The published removals, by kind and name, with the time of each in Unix milliseconds.
-    pub removals: BTreeMap<String, u64>,
+    pub removals: OrdMap<String, u64>,
     /// The tasks and attachments on this node.
     pub tasks: BTreeMap<TaskId, LocalTask>,
     /// The slices that this node has claimed on each network.
@@ -300,10 +305,10 @@ pub struct LocalState {
     pub placements: Vec<Placement>,
     /// On a manager, the services of the Swarm that it does not declare.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unserved: Vec<Service>,
+    pub unserved: Arc<Vec<Service>>,
     /// The containers of this node. A new agent publishes them until the engine has listed its own, or rules would refuse them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub containers: Vec<Container>,
+    pub containers: Arc<Vec<Container>>,
     /// What this node has learned about the tasks of restricted workers.
     #[serde(default, skip_serializing_if = "is_initial")]
     pub verdicts: Verdicts,
@@ -320,6 +325,21 @@ pub struct LocalState {
     pub stack_files: BTreeMap<String, String>,
 }
 
+/// Returns the key of a service in [`LocalState::repeated`] and [`LocalState::removals`].
+pub(crate) fn service_key(id: &ServiceId) -> String {
+    format!("service {id}")
+}
+
+/// Returns the service that such a key stands for, or `None` for a network.
+pub(crate) fn service_of_key(key: &str) -> Option<ServiceId> {
+    key.strip_prefix("service ")?.parse().ok()
+}
+
+/// Returns the key of a network in the same maps.
+pub(crate) fn network_key(name: &NetworkName) -> String {
+    format!("network {name}")
+}
+
 fn is_initial<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -333,10 +353,10 @@ impl Default for LocalState {
             draining_since_ms: None,
             is_cordoned: false,
             has_left: false,
-            services: BTreeMap::new(),
+            services: OrdMap::new(),
             networks: BTreeMap::new(),
-            repeated: BTreeMap::new(),
-            removals: BTreeMap::new(),
+            repeated: OrdMap::new(),
+            removals: OrdMap::new(),
             tasks: BTreeMap::new(),
             slices: BTreeMap::new(),
             address_history: AddressHistory::default(),
@@ -351,8 +371,8 @@ impl Default for LocalState {
             floating: BTreeMap::new(),
             address_parts: BTreeMap::new(),
             placements: Vec::new(),
-            unserved: Vec::new(),
-            containers: Vec::new(),
+            unserved: Arc::default(),
+            containers: Arc::default(),
             verdicts: Verdicts::default(),
             is_recovering: false,
             overruled: Vec::new(),

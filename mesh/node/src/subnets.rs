@@ -12,12 +12,6 @@ use super::{
 const YIELDS: u64 = 1 << 52;
 
 impl Node {
-    /// Uses this subnet for the ingress network if the cluster has none yet.
-    #[must_use]
-    pub fn with_ingress_subnet(self, subnet: Option<Ipv4Network>) -> Self {
-        Self { ingress_subnet: subnet, ..self }
-    }
-
     /// Declares the ingress network if no node has. If several nodes do so at once, the oldest
     /// declaration counts.
     pub(crate) fn declare_ingress(&mut self, now_ms: u64) {
@@ -34,7 +28,7 @@ impl Node {
             // on its way is older and wins.
             (built_in.subnet, since + 1)
         } else {
-            let given = self.ingress_subnet;
+            let given = self.settings.ingress_subnet;
             let chosen = given.or_else(|| claims::subnet(&self.snapshot, &name).ok());
             (chosen.unwrap_or(built_in.subnet), now_ms)
         };

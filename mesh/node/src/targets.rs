@@ -19,7 +19,7 @@ impl LocalTask {
 impl Node {
     pub(crate) fn follow_targets(&mut self) {
         // Until then, a new task may meet an outdated declaration.
-        if !self.settled {
+        if !self.membership.is_complete {
             return;
         }
         let changed = self.state.tasks.values().filter_map(|task| {

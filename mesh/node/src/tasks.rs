@@ -346,7 +346,9 @@ impl Node {
         let listens = self.listeners(task).is_some_and(|it| !it.ipv6.is_empty());
         (
             ports.collect(),
-            listens || self.ipv6 && (view.port_owners().any(|owner| owner.ipv6) || task.has_ipv6),
+            listens
+                || self.observed.ipv6
+                    && (view.port_owners().any(|owner| owner.ipv6) || task.has_ipv6),
             view.service.udp_timeout(),
         )
     }
@@ -399,7 +401,7 @@ impl Node {
 
     /// Forgets the attachments of removed tasks. Marks tasks that need no attachment as attached:
     /// tasks without a namespace, and containers that are only on Docker's networks.
-    pub fn settle_attachments(&mut self) {
+    pub(crate) fn settle_attachments(&mut self) {
         let tasks = &self.state.tasks;
         self.attach.retain(|id, _| tasks.contains_key(id));
         for task in tasks.values() {

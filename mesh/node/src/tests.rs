@@ -1,10 +1,12 @@
-use std::net::Ipv4Addr;
-
+use ipnetwork::Ipv4Network;
 use portolan_api::TaskLocator;
-use portolan_model::{NetworkName, Protocol, PublishedPort, Service, ServiceNetwork};
+use portolan_model::{
+    ClosedPorts, HealthCheck, Labelled, Protocol, PublishedPort, Record, Service, ServiceNetwork,
+    TaskState,
+};
 use portolan_provider::{Stack, StackNetwork};
 
-use super::{tasks::TaskError, *};
+use super::{membership::MISSED_MS, state::LocalTask, *};
 
 mod canary;
 mod change;
@@ -15,6 +17,7 @@ mod labels;
 mod living;
 mod open_ports;
 mod plugin_networks;
+mod random;
 mod repeat;
 mod room;
 mod subnets;
@@ -35,7 +38,7 @@ fn restarted(name: &str, state: LocalState) -> Node {
         underlay: Ipv4Addr::new(10, 77, 0, 11).into(),
         version: "test".to_owned(),
     };
-    let mut node = Node::new(identity, state);
+    let mut node = Node::new(identity, Settings::default(), state);
     node.set_synced(NOW);
     node.refresh(NOW);
     node
@@ -156,7 +159,7 @@ fn a_task_gets_an_address_on_each_network_and_keeps_it() {
     let (_, wanted) = &wanted[&"t1".parse().unwrap()];
     assert!(wanted.iter().all(|w| w.subnet.contains(w.address) && w.address != w.gateway));
     // Restart the node from its saved state.
-    let mut again = Node::new(node.identity.clone(), node.state().clone());
+    let mut again = Node::new(node.identity.clone(), Settings::default(), node.state().clone());
     again.refresh(NOW + 1);
     assert_eq!(again.state().tasks, node.state().tasks);
 }
@@ -249,7 +252,8 @@ fn two_services_that_chose_one_vip_part_again() {
     exchange(&mut nodes, NOW);
     nodes[1].apply(&stack(&[("late", 8081)]), false, NOW + 1).unwrap();
     let vip = nodes[0].snapshot().find_service("web").unwrap().service.networks[0].vip;
-    nodes[1].state.services.get_mut(&"late".parse().unwrap()).unwrap().networks[0].vip = vip;
+    let late = nodes[1].state.services.get_mut(&"late".parse::<ServiceId>().unwrap()).unwrap();
+    Arc::make_mut(late).networks[0].vip = vip;
     exchange(&mut nodes, NOW + 2);
     for node in &nodes {
         let of = |name: &str| node.snapshot().find_service(name).unwrap().service.networks[0].vip;

@@ -5,13 +5,14 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use portolan_api::Removed;
 use portolan_docker::{DesiredState, Origin, is_of_swarm};
-use portolan_model::{Exposure, NetworkName, NodeId, Roles, Service, Snapshot, Verdicts};
+use portolan_model::{
+    Exposure, NetworkName, NodeId, Roles, Service, ServiceId, Snapshot, Verdicts,
+};
 
 use super::{
     Node,
     declare::DeclareError,
-    repeat::{network_key, service_key},
-    state::LocalTask,
+    state::{LocalTask, network_key, service_key, service_of_key},
 };
 
 /// The time for which a node counts as new after it has met its cluster, in milliseconds.
@@ -50,11 +51,6 @@ impl Node {
         self.roles = Arc::clone(roles);
     }
 
-    /// Sets which tasks of restricted workers count.
-    pub fn set_verdicts(&mut self, verdicts: Verdicts) {
-        self.state.verdicts = verdicts;
-    }
-
     /// Passes the roles and the verdicts to the catalog.
     pub(crate) fn follow_roles(&mut self, now_ms: u64) {
         let (roles, has_company) = (&self.roles, self.snapshot.nodes.len() > 1);
@@ -80,7 +76,7 @@ impl Node {
 
     /// On a signer, publishes the claims that have lost here.
     pub(crate) fn overrule_claims(&mut self) {
-        if self.settled {
+        if self.membership.is_complete {
             let lost =
                 self.snapshot.lost_claims.iter().filter(|_| self.roles.is_signer(self.identity.id));
             self.state.overruled = lost.take(MAX_OVERRULED).copied().collect();
@@ -112,7 +108,10 @@ impl Node {
     pub(crate) fn why_barred(&self, task: &LocalTask) -> Option<Refused> {
         let service = task.service.as_ref().filter(|_| self.snapshot.is_restricted_worker())?;
         let known = self.snapshot.services.get(service).map(|view| &*view.service);
-        self.bars_task(known.or_else(|| self.state.services.get(service))?, task.docker.is_some())
+        self.bars_task(
+            known.or_else(|| self.state.services.get(service).map(Arc::as_ref))?,
+            task.docker.is_some(),
+        )
     }
 
     /// Notes the declarations of a restricted worker's engine that the cluster lacks.
@@ -144,7 +143,7 @@ impl Node {
             reason: Roles::reason(&action),
             remedy: snapshot.roles.remedy(),
         };
-        self.refused_labels = refused.into_iter().map(refusal).collect();
+        self.engine_memory.refused_labels = refused.into_iter().map(refusal).collect();
     }
 
     /// Notes if a restricted worker's copy of an operator's service is about to be replaced by an earlier declaration.
@@ -189,7 +188,7 @@ impl Node {
 
     /// Returns all that this node does not publish because it is a restricted worker.
     pub fn refused(&self) -> Vec<Refused> {
-        if !self.snapshot.is_restricted_worker() || !self.settled {
+        if !self.snapshot.is_restricted_worker() || !self.membership.is_complete {
             return Vec::new();
         }
         let is_local = |id| self.snapshot.services.get(id).is_some_and(|it| is_local(&it.service));
@@ -207,7 +206,7 @@ impl Node {
             );
             Refused { subject, service: Some(name), reason: Roles::reason("declaring it"), remedy }
         });
-        self.refused_labels.iter().cloned().chain(tasks).chain(declarations).collect()
+        self.engine_memory.refused_labels.iter().cloned().chain(tasks).chain(declarations).collect()
     }
 
     /// Returns the operator's declarations on this node that count nowhere, each as its key and its name.
@@ -236,12 +235,11 @@ impl Node {
             services: services.map(|it| it.name.clone()).collect(),
             networks: networks.map(ToString::to_string).collect(),
         };
-        self.state.services.retain(|id, it| {
-            it.removed |= keys.contains(&service_key(id));
-            true
-        });
-        self.drop_tasks_of_removed();
-        self.state.services.retain(|id, _| !keys.contains(&service_key(id)));
+        let is_void = |id: &ServiceId| keys.contains(&service_key(id));
+        self.state.tasks.retain(|_, task| !task.service.as_ref().is_some_and(is_void));
+        for id in keys.iter().filter_map(|key| service_of_key(key)) {
+            self.state.services.remove(&id);
+        }
         self.state.networks.retain(|name, _| !keys.contains(&network_key(name)));
         (!keys.is_empty()).then_some(removed)
     }

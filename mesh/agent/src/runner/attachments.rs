@@ -306,16 +306,18 @@ impl Runner {
     }
 
     /// Detaches the tasks that have lost a link, probably with their namespace. The overlay reports them until they are
-    /// detached.
-    pub(super) fn let_go_of_vanished(&mut self) {
+    /// detached. Returns true if there are any.
+    pub(super) fn let_go_of_vanished(&mut self) -> bool {
         let vanished = self.overlay.status().borrow().vanished.clone();
-        for id in vanished.difference(&self.attachments.busy.clone()) {
+        let vanished = &vanished - &self.attachments.busy;
+        for id in &vanished {
             tracing::info!(task = %id, "the task lost a network link, probably because its namespace was removed");
             self.attachments.attached.remove(id);
             self.attachments.inherited.remove(id);
             self.node.namespace_gone(id);
             self.detach(id.clone());
         }
+        !vanished.is_empty()
     }
 
     fn detach(&mut self, id: TaskId) {

@@ -6,10 +6,10 @@ use anyhow::Context;
 use ipnetwork::Ipv4Network;
 use portolan_api::{AddTask, Applied, Apply, Attach, Removed, TaskLocator};
 use portolan_model::{AddressOptions, DockerSetting, Setting, TaskId, TaskView, with_causes};
-use portolan_node::{DriverChange, Joined, origin::hash_of};
+use portolan_node::{AttachState, DriverChange, Joined, origin::hash_of, state::LocalTask};
 use tokio::sync::oneshot;
 
-use super::{PendingStack, Runner};
+use super::Runner;
 
 /// Lines for the user. Each says what is wrong and how to fix it.
 pub(crate) type Refusal = Vec<String>;
@@ -52,6 +52,13 @@ pub(crate) enum Command {
     /// Announces that the node leaves. The answer is the longest drain of its tasks, in
     /// milliseconds.
     Leave(oneshot::Sender<u32>),
+}
+
+/// A configured stack file that is not applied yet.
+pub(super) struct PendingStack {
+    apply: Apply,
+    hash: String,
+    pub problems: Vec<String>,
 }
 
 impl Runner {
@@ -125,6 +132,64 @@ impl Runner {
         }
     }
 
+    /// Answers a user. A confirmation waits for the next [`Self::step`].
+    pub(super) fn answer<T: Send + Sync + 'static>(
+        &mut self,
+        reply: Reply<T>,
+        result: Result<T, Refusal>,
+    ) {
+        // The user may have gone and then needs no answer.
+        if result.is_err() {
+            drop(reply.send(result));
+        } else {
+            self.answers.push(Box::new(|| drop(reply.send(result))));
+        }
+    }
+
+    /// Answers the users whose task is attached by now, was removed, or cannot get an address.
+    /// Removes a task that cannot get an address. [`Self::done`] answers the other users. Returns true if it
+    /// has removed a task.
+    pub(super) fn answer_waiting(&mut self) -> bool {
+        let mut has_removed = false;
+        let waiting: Vec<TaskId> = self.waiting.keys().cloned().collect();
+        for id in waiting {
+            let attached = self.node.attach_states().get(&id) == Some(&AttachState::Attached);
+            let answer = match self.node.state().tasks.get(&id) {
+                None => Err(format!("task {id} was removed before it was attached")),
+                Some(_) if attached => Ok(id.clone()),
+                Some(_) if !self.node.snapshot().synced => continue,
+                Some(task) => match self.node.lacks_address(task) {
+                    Some(reason) => Err(reason),
+                    None => continue,
+                },
+            };
+            if answer.is_err() {
+                has_removed |= self.node.remove_task(&id).is_some();
+            }
+            if let Some(reply) = self.waiting.remove(&id) {
+                self.answer(reply, answer.map_err(|reason| vec![reason]));
+            }
+        }
+        has_removed
+    }
+
+    /// Removes the tasks of processes that ended while no agent ran. Their PIDs may belong to other
+    /// processes now.
+    pub(super) fn forget_ended_processes(&mut self) {
+        let tasks: Vec<_> = self.node.state().tasks.values().cloned().collect();
+        // Skip containers, because Docker reports when their processes end, and tasks of stack files, which wait for a
+        // new process.
+        let others = |task: &&LocalTask| task.file.is_none() && task.docker.is_none();
+        for task in tasks.iter().filter(others) {
+            if matches!(task.place, TaskLocator::Pid(_))
+                && pid_started(&task.place) != task.pid_started
+            {
+                tracing::info!(task = %task.id, "removing the task because its process exited");
+                self.node.remove_task(&task.id);
+            }
+        }
+    }
+
     /// Makes a change. Changes nothing if it is refused.
     fn change<T>(
         &mut self,
@@ -163,10 +228,10 @@ impl Runner {
     }
 
     /// Applies the waiting stack files once the cluster is known. A file that cannot be applied now
-    /// is tried again, because the obstacle may disappear.
-    pub(super) fn apply_pending_stacks(&mut self) {
-        if !self.node.snapshot().synced {
-            return;
+    /// is tried again, because the obstacle may disappear. Returns true if it has tried one.
+    pub(super) fn apply_pending_stacks(&mut self) -> bool {
+        if !self.node.snapshot().synced || self.pending_stacks.is_empty() {
+            return false;
         }
         for mut stack in std::mem::take(&mut self.pending_stacks) {
             let applied = self.change(|r| {
@@ -190,6 +255,7 @@ impl Runner {
                 }
             }
         }
+        true
     }
 
     fn add_task(&mut self, add: AddTask, reply: Reply<TaskId>) {

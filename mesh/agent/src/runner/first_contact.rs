@@ -3,21 +3,26 @@
 //! The other nodes get its records at the moment at which it gets theirs. If its tasks were healthy in them, clients would arrive
 //! before its kernel has the way back, and before its fast path can keep their addresses. So they are published as starting until then.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use portolan_model::{Record, TaskId, TaskState};
+use portolan_model::{Record, RecordKey, TaskId, TaskState};
 use tokio::task::JoinSet;
 
 use super::Runner;
 
 /// The longest time for which tasks wait while the kernel loads the fast path.
-pub(super) const LOADING_TIMEOUT: Duration = Duration::from_secs(10);
+const LOADING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The progress of the first contact.
 #[derive(Default)]
 pub(super) struct FirstContact {
     /// The tasks that other nodes may know from an earlier agent. It is `None` once no task is held back.
     known: Option<BTreeSet<TaskId>>,
+    /// The true records of the tasks that are held back.
+    held: BTreeMap<RecordKey, Record>,
     /// The wait for the kernel.
     preparing: JoinSet<()>,
 }
@@ -29,7 +34,7 @@ impl FirstContact {
     }
 
     /// Notes that the node has company. The first call starts the wait for the kernel.
-    pub(super) fn begin(&mut self, programmed: impl Future<Output = ()> + Send + 'static) {
+    fn begin(&mut self, programmed: impl Future<Output = ()> + Send + 'static) {
         if self.known.is_some() && self.preparing.is_empty() {
             self.preparing.spawn(programmed);
         }
@@ -43,14 +48,21 @@ impl FirstContact {
         self.known = None;
     }
 
-    /// Changes the records that this node is about to publish.
-    pub(super) fn hold_back(&self, records: &mut [Record]) {
-        let Some(known) = &self.known else { return };
-        for record in records {
-            if let Record::Task(task) = record
+    /// Changes the records that this node is about to publish. Once the contact is made, adds those that were held back.
+    pub(super) fn hold_back(&mut self, changes: &mut BTreeMap<RecordKey, Option<Record>>) {
+        self.held.retain(|key, _| !changes.contains_key(key));
+        let Some(known) = &self.known else {
+            let held = std::mem::take(&mut self.held);
+            changes.extend(held.into_iter().map(|(key, record)| (key, Some(record))));
+            return;
+        };
+
+        for (key, record) in changes {
+            if let Some(Record::Task(task)) = record
                 && task.state == TaskState::Healthy
                 && !known.contains(&task.id)
             {
+                self.held.insert(key.clone(), Record::Task(task.clone()));
                 task.state = TaskState::Starting;
             }
         }
@@ -58,6 +70,19 @@ impl FirstContact {
 }
 
 impl Runner {
+    /// Starts the wait for the kernel once the node has company.
+    pub(super) fn prepare_first_contact(&mut self) {
+        if self.node.snapshot().nodes.len() > 1 && self.node.snapshot().synced {
+            let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
+            self.first_contact.begin(async move {
+                overlay.observed().await;
+                // After that time, clients had better reach the tasks through the relay.
+                let _is_loaded = tokio::time::timeout(LOADING_TIMEOUT, plane.loaded()).await;
+                plane.configured().await;
+            });
+        }
+    }
+
     /// Returns the tasks that may have clients of other nodes when the agent starts. Call this after [`Self::find_orphans`].
     pub(super) fn tasks_known_elsewhere(&mut self) -> BTreeSet<TaskId> {
         if self.node.take_has_left() {
@@ -109,18 +134,21 @@ mod tests {
                 open_ports: None,
             })
         };
-        let healthy = |contact: &FirstContact| {
-            let mut records = [task("old"), task("new")];
-            contact.hold_back(&mut records);
-            records.map(|it| matches!(it, Record::Task(Task { state: TaskState::Healthy, .. })))
+        let mut published = BTreeMap::new();
+        let mut healthy = |contact: &mut FirstContact, changed: &[&str]| {
+            let changed = changed.iter().map(|id| (task(id).key(), Some(task(id))));
+            let mut changes = changed.collect();
+            contact.hold_back(&mut changes);
+            published.extend(changes);
+            ["old", "new"].map(|id| published[&task(id).key()] == Some(task(id)))
         };
         let mut contact = FirstContact::awaited(["old".parse().unwrap()].into());
         let (program, programmed) = oneshot::channel::<()>();
         contact.begin(programmed.map(drop));
         assert!(contact.made().now_or_never().is_none());
-        assert_eq!(healthy(&contact), [true, false]);
+        assert_eq!(healthy(&mut contact, &["old", "new"]), [true, false]);
         drop(program);
         contact.made().await;
-        assert_eq!(healthy(&contact), [true, true]);
+        assert_eq!(healthy(&mut contact, &[]), [true, true]);
     }
 }

@@ -95,11 +95,11 @@ impl Saver {
         Disk(self.status.subscribe())
     }
 
-    /// Saves the state if it has changed.
-    pub(super) fn save(&self, state: &LocalState) {
+    /// Saves the state if it has changed. Returns true then.
+    pub(super) fn save(&self, state: &LocalState) -> bool {
         let given = self.status.borrow().given.clone();
         if given.as_deref() == Some(state) {
-            return;
+            return false;
         }
         let state = Arc::new(state.clone());
         self.status.send_modify(|status| {
@@ -108,6 +108,7 @@ impl Saver {
             lock(&self.unsaved).state = Some(state);
         });
         self.wake();
+        true
     }
 
     /// Saves the changed records of other nodes soon.

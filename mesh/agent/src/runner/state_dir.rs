@@ -214,7 +214,7 @@ mod tests {
         assert_eq!(state_dir.load().unwrap(), None);
         let mut state = LocalState::default();
         let service = Service::new("web".parse().unwrap());
-        state.services.insert(service.id.clone(), service);
+        state.services.insert(service.id.clone(), service.into());
         state_dir.save(&state).unwrap();
         assert_eq!(state_dir.load().unwrap(), Some((state.clone(), None)));
 

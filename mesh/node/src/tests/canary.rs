@@ -11,8 +11,9 @@ use super::{
 #[test]
 fn a_task_keeps_its_sockets() {
     let start = |name, state| {
-        let mut node = restarted(name, state).with_auto_ipv6(true);
-        node.set_ipv6(true);
+        let mut node = restarted(name, state);
+        node.settings.auto_ipv6 = true;
+        node.observed.ipv6 = true;
         node.refresh(NOW);
         node
     };

@@ -85,7 +85,7 @@ fn an_address_is_not_given_again_at_once() {
 #[test]
 fn a_subnet_that_a_node_uses_as_a_whole_is_refused() {
     let mut node = node("n1");
-    node.set_ranges(vec!["10.77.0.0/24".parse().unwrap()]);
+    node.observed.ranges = vec!["10.77.0.0/24".parse().unwrap()];
     node.refresh(NOW);
     let mut file = stack(&[("web", 8080)]);
     file.networks[0].subnet = Some("10.77.0.0/24".parse().unwrap());
@@ -281,7 +281,7 @@ fn tasks_serve_ipv6_at_the_target_ports_while_their_service_wants_it_and_their_n
         let on = wanted.iter().map(|w| (w.network.to_string(), ports(w)));
         on.filter(|(_, ports): &(_, Vec<String>)| !ports.is_empty()).collect()
     };
-    node.set_ipv6(true);
+    node.observed.ipv6 = true;
     assert_eq!(served(&node), []);
 
     stack.services[0].ipv6 = true;
@@ -298,7 +298,7 @@ fn tasks_serve_ipv6_at_the_target_ports_while_their_service_wants_it_and_their_n
     };
     assert!(says(&node));
 
-    node.set_ipv6(false);
+    node.observed.ipv6 = false;
     assert_eq!(served(&node), []);
     assert!(!says(&node));
 }

@@ -15,12 +15,8 @@ fn pass(nodes: &mut [Node], seconds: std::ops::Range<u64>, reached: usize) -> Ve
         for (at, node) in nodes.iter_mut().enumerate() {
             let end = Vtep { address: [10, 0, 0, at as u8].into(), port: 4789 };
             let (applied, contacts) = (phase(node), contacts.iter().copied().collect());
-            node.set_observed_overlay(ObservedOverlay {
-                end: Some(Ok(end)),
-                applied,
-                refuses_all: false,
-                contacts,
-            });
+            node.observed.overlay =
+                ObservedOverlay { end: Some(Ok(end)), applied, refuses_all: false, contacts };
         }
         exchange(nodes, NOW + 1_000 * second);
     }
@@ -68,7 +64,7 @@ fn only_the_last_agent_of_a_node_returns_its_pairs_to_clear_text() {
     pass(&mut nodes, 0..3, 2);
     assert_eq!(pass(&mut nodes, 3..9, 0), [Sealed; 2], "the tunnel is silent");
     let end = Some(Err(DockerUnfit::SeveralAddresses));
-    nodes[1].set_observed_overlay(ObservedOverlay { end, ..ObservedOverlay::default() });
+    nodes[1].observed.overlay = ObservedOverlay { end, ..ObservedOverlay::default() };
     exchange(&mut nodes, NOW + 9_000);
     assert_eq!(
         restarted("n2", nodes[1].state().clone()).snapshot().own_docker_part().phase,

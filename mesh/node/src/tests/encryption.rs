@@ -16,7 +16,7 @@ fn a_switch_ends_without_the_node_that_began_it() {
     exchange(&mut nodes, NOW);
     let [_, others @ ..] = &mut nodes;
     for node in &mut *others {
-        node.set_encryption_applied(starting);
+        node.observed.applied_encryption = starting;
     }
     exchange(others, NOW + 9_999);
     assert_eq!(stages(others), [Stage::Starting; 2]);

@@ -199,7 +199,8 @@ fn a_hold_does_not_keep_a_port_from_a_container_with_a_new_name() {
     let renamed: &[&[(&str, &str)]] = &[&[("t1", "web")], &[("t1", "www")]];
     let recreated: &[&[(&str, &str)]] = &[&[("t1", "web")], &[], &[("t2", "www")]];
     for states in [renamed, recreated] {
-        let mut node = node("n1").with_hold(30_000);
+        let mut node = node("n1");
+        node.settings.hold_ms = 30_000;
         for containers in states {
             hear_from(&mut node, None, with_long_holds(containers), NOW);
             node.refresh(NOW);
@@ -212,7 +213,8 @@ fn a_hold_does_not_keep_a_port_from_a_container_with_a_new_name() {
 fn a_hold_keeps_a_port_from_a_container_that_wanted_it_before() {
     let states: [&[(&str, &str)]; 3] =
         [&[("t1", "web")], &[("t1", "web"), ("t2", "www")], &[("t2", "www")]];
-    let mut node = node("n1").with_hold(30_000);
+    let mut node = node("n1");
+    node.settings.hold_ms = 30_000;
     for containers in states {
         hear_from(&mut node, None, with_long_holds(containers), NOW);
         node.refresh(NOW);

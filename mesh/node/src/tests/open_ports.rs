@@ -37,7 +37,7 @@ fn start(node: &mut Node, id: &str, now_ms: u64) {
 fn read(node: &mut Node, tcp: Option<&[u16]>, now_ms: u64) -> Option<OpenPorts> {
     let (id, (started_ms, _)) = node.tracked_runs().pop_first().unwrap();
     let reading = PortReading { started_ms, tcp: tcp.map(<[u16]>::to_vec) };
-    node.set_port_readings([(id.clone(), reading)].into());
+    node.observed.port_readings = [(id.clone(), reading)].into();
     node.refresh(now_ms);
     node.snapshot().tasks[&id].task.open_ports.clone()
 }
@@ -149,7 +149,8 @@ fn only_containers_without_a_check_and_with_a_hold_are_tracked() {
         (HOLD_MS, None, false, true),
         (0, Some(HOLD_MS), false, true),
     ] {
-        let mut node = node("n1").with_hold(default_ms);
+        let mut node = node("n1");
+        node.settings.hold_ms = default_ms;
         let mut wanted = engine(own_ms, &[("t1", NOW)]);
         wanted.tasks[0].checked = is_checked;
         hear_from(&mut node, Some("e1"), wanted, NOW);

@@ -43,7 +43,8 @@ fn more_records_than_a_member_holds_are_refused() {
 
 #[test]
 fn notes_of_removals_give_way_to_what_lives() {
-    let mut node = node("n1").with_max_records(20);
+    let mut node = node("n1");
+    node.settings.max_records = Some(20);
     node.apply(&many("a", 15), false, NOW).unwrap();
     node.remove("a", NOW + 1).unwrap();
     node.refresh(NOW + 1);

@@ -24,9 +24,9 @@ fn told(name: &str, subnet: &str, ranges: &[&str], now_ms: u64) -> Node {
         underlay: Ipv4Addr::new(192, 0, 2, 1).into(),
         version: "test".to_owned(),
     };
-    let node = Node::new(identity, LocalState::default());
-    let mut node = node.with_ingress_subnet(subnet.parse().ok());
-    node.set_ranges(ranges.iter().map(|range| net(range)).collect());
+    let settings = Settings { ingress_subnet: subnet.parse().ok(), ..Settings::default() };
+    let mut node = Node::new(identity, settings, LocalState::default());
+    node.observed.ranges = ranges.iter().map(|range| net(range)).collect();
     node.set_synced(now_ms);
     node.refresh(now_ms);
     node
@@ -70,7 +70,7 @@ fn a_cluster_of_before_keeps_its_subnet() {
     let records = records.into_iter().filter(|r| !matches!(r, Record::Network(_)));
     let mut new = told("n2", "", &[], NOW + 5);
     new.state = LocalState::default();
-    new.ingress_subnet = Some(net("10.96.0.0/16"));
+    new.settings.ingress_subnet = Some(net("10.96.0.0/16"));
     new.catalog().set_owner(old.identity.id, true, records);
     new.refresh(NOW + 5);
     assert_eq!(ingress(&new), net("10.208.0.0/12"));
@@ -121,7 +121,7 @@ fn a_network_moves_with_all_its_addresses() {
         moved(&mut nodes, "app", quarter, NOW + 6);
     }
     // A chosen subnet avoids the ranges that the nodes use.
-    nodes[1].set_ranges(vec![net("10.0.0.0/8")]);
+    nodes[1].observed.ranges = vec![net("10.0.0.0/8")];
     exchange(&mut nodes, NOW + 7);
     let chosen = nodes[0].move_network("app", None, NOW + 8).unwrap();
     assert!(net("172.16.0.0/12").contains(chosen.ip()));

@@ -123,7 +123,7 @@ fn the_only_signer_gets_the_settings_back_after_it_has_lost_its_state() {
     exchange(&mut nodes[..2], NOW + 100_000);
     let mut state = nodes[0].state().clone();
     state.cluster = Some("id".to_owned());
-    nodes[0] = Node::new(nodes[0].identity.clone(), state);
+    nodes[0] = Node::new(nodes[0].identity.clone(), Settings::default(), state);
     nodes[0].set_roles(&roles);
     nodes[0].set_synced(NOW);
     exchange(&mut nodes, NOW + 110_000);
