@@ -58,7 +58,6 @@ const MAX_SERVICE_LABELS: usize = 3;
 #[derive(Debug)]
 pub struct DnsServer {
     config: DnsConfig,
-    ttls: Ttls,
     zones: ArcSwap<Zones>,
     clients: ArcSwap<NodeClients>,
     /// True once [`Self::set_node_clients`] has been called.
@@ -108,7 +107,6 @@ impl DnsServer {
         let nobody = NodeClients::default().with_own(config.node_address);
         let nothing = Snapshot::empty(NodeId::from_bytes([0; 16]));
         Ok(Self {
-            ttls,
             zones: ArcSwap::from_pointee(Zones::new(&nothing, ttls)),
             clients: ArcSwap::from_pointee(nobody),
             has_clients: AtomicBool::new(false),
@@ -131,7 +129,7 @@ impl DnsServer {
     /// Uses this snapshot for all further queries. Queries in progress still use the previous one.
     /// [`Self::run`] calls this function at each change.
     pub fn update(&self, snapshot: &Snapshot) {
-        self.zones.store(Arc::new(Zones::new(snapshot, self.ttls)));
+        self.zones.store(Arc::new(self.zones.load_full().updated(snapshot)));
         self.changes.send_replace(());
     }
 
@@ -287,7 +285,7 @@ impl DnsServer {
     }
 
     /// Calls [`Self::update`] on another thread, so that it does not delay answers. With ten
-    /// thousand tasks it takes a tenth of a second.
+    /// thousand new tasks it takes a tenth of a second.
     async fn update_aside(self: &Arc<Self>, snapshot: Arc<Snapshot>) -> Result<(), DnsError> {
         let server = Arc::clone(self);
         let updated = tokio::task::spawn_blocking(move || {

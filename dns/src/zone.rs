@@ -1,4 +1,4 @@
-//! The zones: the names on each network, as a pure function of the snapshot.
+//! The zones: the names on each network, as a pure function of the snapshot. The zones of two snapshots share what is equal.
 
 mod build;
 mod lookup;
@@ -6,10 +6,11 @@ mod projects;
 mod scope;
 #[cfg(test)]
 mod tests;
+mod update;
 mod vip_names;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::{IpAddr, Ipv4Addr},
     sync::{
         Arc,
@@ -19,7 +20,9 @@ use std::{
 
 use hickory_server::proto::rr::{Name, Record};
 use ipnetwork::Ipv4Network;
-use portolan_model::{ComposeNames, NetworkName, PublishedPort, Service};
+use portolan_model::{
+    ComposeNames, NetworkName, PublishedPort, Service, ServiceId, Snapshot, TaskId,
+};
 
 pub(crate) use scope::{Door, Others, Scope};
 pub use vip_names::VipNames;
@@ -32,8 +35,10 @@ pub(crate) struct Ttls {
 }
 
 /// The names of all networks.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Zones {
+    /// The snapshot from which they were made.
+    snapshot: Snapshot,
     /// True if a name that is not in the zones does not exist.
     synced: bool,
     networks: BTreeMap<NetworkName, Zone>,
@@ -45,12 +50,14 @@ pub(crate) struct Zones {
     internal_clients: BTreeSet<IpAddr>,
     /// The Compose project of each container that may query this node, by its addresses.
     projects: HashMap<IpAddr, String>,
-    compose_names: ComposeNames,
+    compose_names: Arc<ComposeNames>,
+    /// The clients that are on several networks, by their addresses and in ascending order.
+    members: imbl::HashMap<IpAddr, Vec<Membership>>,
     ttls: Ttls,
 }
 
 /// The names of one network. The comparison of keys ignores case.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Zone {
     name: NetworkName,
     /// The optional suffix of every name, `<network>.`.
@@ -59,17 +66,36 @@ pub(crate) struct Zone {
     internal: bool,
     /// This node's address on the network.
     gateway: Option<Ipv4Addr>,
-    names: HashMap<Name, Entry>,
-    /// The last labels of longer names. These names exist but have no records (RFC 8020).
-    tops: HashSet<Name>,
-    pointers: HashMap<IpAddr, BTreeSet<Name>>,
-    /// The other networks of each client on this network.
-    also_on: HashMap<IpAddr, Vec<NetworkName>>,
+    names: imbl::HashMap<Name, Arc<Entry>>,
+    /// The last labels of longer names, each with the number of those. These names exist but have no records (RFC 8020).
+    tops: imbl::HashMap<Name, usize>,
+    pointers: imbl::HashMap<IpAddr, Pointer>,
+}
+
+/// The address of a client on one of its networks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Membership {
+    /// False for the record of a container. If two clients have the same address, a task counts.
+    is_task: bool,
+    client: TaskId,
+    network: NetworkName,
+    /// The client's other networks.
+    also_on: Vec<NetworkName>,
+}
+
+/// The names of an address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Pointer {
+    names: Vec<Name>,
+    /// The services that have the address.
+    sources: Vec<ServiceId>,
 }
 
 /// The data of a name.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 struct Entry {
+    /// The services that claim the name, including those that lose it.
+    sources: Vec<ServiceId>,
     addresses: BTreeSet<IpAddr>,
     ttl: u32,
     /// The services with this name. Empty if it is the name of a task.
@@ -77,14 +103,14 @@ struct Entry {
 }
 
 /// The data for the SRV records of a service.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 struct Offer {
     service: Arc<Service>,
     targets: Vec<Target>,
 }
 
 /// A task that takes flows.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 struct Target {
     name: Name,
     ip: IpAddr,

@@ -134,8 +134,8 @@ impl Asked<'_> {
 impl Zone {
     /// Returns `None` if the name is unknown on this network.
     fn lookup(&self, asked: &Asked<'_>) -> Option<Found> {
-        if let Some(names) = asked.address.and_then(|ip| self.pointers.get(&ip)) {
-            return Some(pointers(asked, names));
+        if let Some(pointer) = asked.address.and_then(|ip| self.pointers.get(&ip)) {
+            return Some(pointers(asked, &pointer.names));
         }
         let relative = self.relative(asked.key);
         let spellings = || iter::once(asked.key).chain(&relative);
@@ -145,17 +145,16 @@ impl Zone {
         if let Some(found) = spellings().find_map(|name| self.ports(asked, name)) {
             return Some(found);
         }
-        let exists = *asked.name == self.origin || spellings().any(|n| self.tops.contains(n));
+        let exists = *asked.name == self.origin || spellings().any(|n| self.tops.contains_key(n));
         exists.then(Found::nothing)
     }
 
     /// Returns true for names below the network's own name or below a service's name, and for the
     /// names of tasks.
     fn has_named(&self, name: &Name) -> bool {
-        let is_task = |entry: &Entry| entry.services.is_empty();
         self.origin.zone_of(name)
             || self.names.contains_key(&name.trim_to(1))
-            || self.names.get(name).is_some_and(is_task)
+            || self.names.get(name).is_some_and(|entry| entry.services.is_empty())
     }
 
     /// Looks up `_80._tcp.web`, and `_tcp.web`, which exists without records.
@@ -211,7 +210,7 @@ impl Zone {
     fn named(&self, labels: &[&[u8]]) -> Option<&Entry> {
         let name = Name::from_labels(labels.iter().copied()).ok()?;
         let entry = self.names.get(&name)?;
-        (!entry.services.is_empty()).then_some(entry)
+        (!entry.services.is_empty()).then_some(&**entry)
     }
 
     /// Removes the network's own name from the end of a name.

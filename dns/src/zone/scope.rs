@@ -94,7 +94,9 @@ impl Zones {
     /// Returns the scope of a task at its address on a network. That network comes first, because a
     /// stub resolver believes the first server that answers.
     fn of_task<'a>(&'a self, zone: &'a Zone, client: IpAddr) -> Scope<'a> {
-        let further = zone.also_on.get(&client).into_iter().flatten();
+        let mut memberships = self.members.get(&client).into_iter().flatten();
+        let membership = memberships.rfind(|membership| membership.network == zone.name);
+        let further = membership.into_iter().flat_map(|membership| &membership.also_on);
         let further: Vec<_> = further.filter_map(|name| self.networks.get(name)).collect();
         let others = match zone.internal {
             _ if self.internal_clients.contains(&client) => Others::Deny,
