@@ -44,11 +44,53 @@ pub(crate) fn settle(
     wanted: &BTreeMap<&'static str, BTreeSet<String>>,
     detached: &mut Vec<PathBuf>,
 ) -> Vec<EbpfError> {
-    let mut stay = BTreeSet::new();
+    follow(object, by_tcx, pins, wanted, &mut Attached::default(), detached)
+}
+
+/// The programs that the last call of [`follow`] has left attached.
+#[derive(Debug, Default)]
+pub(crate) struct Attached {
+    /// The index of each link at that time, by program and by the link's name. `None` if it is not known.
+    links: Option<BTreeMap<(&'static str, String), u32>>,
+}
+
+impl Attached {
+    /// Forgets the programs on links that have another index now, because they have been replaced.
+    pub(crate) fn forget_replaced(&mut self, indexes: &BTreeMap<String, u32>) {
+        for ((_, link), index) in self.links.iter_mut().flatten() {
+            if indexes.get(link) != Some(index) {
+                *index = NO_LINK;
+            }
+        }
+    }
+}
+
+/// An index that no link has.
+const NO_LINK: u32 = 0;
+
+/// Does the same as [`settle`], but trusts that the programs in `attached` are still there.
+pub(crate) fn follow(
+    object: &mut Ebpf,
+    by_tcx: bool,
+    pins: &Path,
+    wanted: &BTreeMap<&'static str, BTreeSet<String>>,
+    attached: &mut Attached,
+    detached: &mut Vec<PathBuf>,
+) -> Vec<EbpfError> {
+    let before = attached.links.take();
     let attach = if by_tcx { attach_link } else { attach_filter };
-    let mut settle = |name, link: &str| -> Result<(), EbpfError> {
-        let pin = pins.join(format!("{name}-{}", index(link)?));
-        stay.insert(pin.clone());
+    let mut now = BTreeMap::new();
+    let mut settle = |name: &'static str, link: &String| -> Result<(), EbpfError> {
+        let key = (name, link.clone());
+        let known = before.as_ref().and_then(|before| before.get(&key));
+        if let Some(&index) = known.filter(|index| **index != NO_LINK) {
+            now.insert(key, index);
+            return Ok(());
+        }
+
+        let index = index(link)?;
+        now.insert(key, index);
+        let pin = pins.join(format!("{name}-{index}"));
         let what = format_args!("attach program {name} to link {link}");
         if attach(maps::program(object, name)?, link, &pin).doing(what)? {
             detached.push(pin);
@@ -59,8 +101,16 @@ pub(crate) fn settle(
     for (name, links) in wanted {
         errors.extend(links.iter().filter_map(|link| settle(name, link).err()));
     }
-    let removed = pins::remove(pins, |pin| of_pin(pin).is_some() && !stay.contains(pin));
-    errors.extend(removed.err().map(EbpfError::Failed));
+
+    let are_all_wanted =
+        before.is_some_and(|before| before.iter().all(|(key, index)| now.get(key) == Some(index)));
+    if !are_all_wanted {
+        let stay: BTreeSet<(&str, u32)> =
+            now.iter().map(|((name, _), index)| (*name, *index)).collect();
+        let removed = pins::remove(pins, |pin| of_pin(pin).is_some_and(|pin| !stay.contains(&pin)));
+        errors.extend(removed.err().map(EbpfError::Failed));
+    }
+    attached.links = errors.is_empty().then_some(now);
     errors
 }
 

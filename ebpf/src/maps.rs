@@ -164,6 +164,16 @@ pub(crate) fn fill<K: aya::Pod + Ord, V: aya::Pod + PartialEq>(
     what: &str,
 ) -> Result<bool, OpError> {
     let present = read(map, what)?;
+    write_differences(map, &present, wanted, what)
+}
+
+/// Does the same as [`fill`] for a map that has the entries `present`.
+pub(crate) fn write_differences<K: aya::Pod + Ord, V: aya::Pod + PartialEq>(
+    map: &mut Hash<K, V>,
+    present: &BTreeMap<K, V>,
+    wanted: &BTreeMap<K, V>,
+    what: &str,
+) -> Result<bool, OpError> {
     let mut changed = false;
     for (key, value) in wanted {
         if present.get(key) != Some(value) {

@@ -4,11 +4,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
     path::PathBuf,
+    sync::Arc,
 };
 
 use portolan_model::{
     Card, GateLinks, MacAddress, NetworkLink, NetworkName, NodeId, Protocol, TaskLink,
 };
+
+use crate::{EbpfError, netdev};
 
 /// The node's links, addresses and networks, and the cluster's other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,6 +59,8 @@ pub struct NodeConfig {
     /// The tasks of this node on these networks, by IPv4 address. Their IPv6 addresses follow from these
     /// ([`portolan_model::ipv6_of`]).
     pub tasks: BTreeMap<Ipv4Addr, TaskLink>,
+    /// The indexes of links, by name. The plane asks the kernel for those that are missing.
+    pub indexes: Arc<BTreeMap<String, u32>>,
 }
 
 /// The state of direct server return on a node. The programs know these numbers.
@@ -98,6 +103,11 @@ pub struct Ways {
 }
 
 impl NodeConfig {
+    /// Returns the index of a link.
+    pub(crate) fn index(&self, link: &str) -> Result<u32, EbpfError> {
+        self.indexes.get(link).map_or_else(|| netdev::index(link), |index| Ok(*index))
+    }
+
     /// Returns the network that an address belongs to.
     pub(crate) fn network_of(&self, ip: Ipv4Addr) -> Option<(&NetworkName, &NetworkLink)> {
         self.networks.iter().find(|(_, network)| network.subnet.contains(ip))

@@ -78,7 +78,7 @@ pub(crate) fn entries(dir: &Path) -> Vec<PathBuf> {
     let mut pins: Vec<_> =
         fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     pins.sort_by_cached_key(|pin| {
-        (hooks::rank(pin).unwrap_or(usize::MAX), !is_link(pin), pin.clone())
+        (hooks::rank(pin).unwrap_or(usize::MAX), !is_link(pin), pin.clone().into_os_string())
     });
     pins
 }

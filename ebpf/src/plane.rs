@@ -38,15 +38,15 @@ use aya::Ebpf;
 use ipnetwork::Ipv4Network;
 use portolan_model::{Card, Protocol, TaskId};
 use portolan_plane::{
-    BanList, DataPlane, Failure, FlowView, Frontend, FrontendAddress, Frontends, Op, OpError, Plan,
-    PlaneKind, PlaneStats, Unavailable,
+    Backend, BanList, DataPlane, Failure, FlowView, Frontend, FrontendAddress, FrontendSpec,
+    Frontends, Op, OpError, Plan, PlaneKind, PlaneStats, Unavailable,
 };
 
 use crate::{
     COUNTERS, Counter, EbpfError, NodeConfig,
     error::Doing,
     flow_table::{FlowTable, MAPS},
-    layout::{Address, BackendValue, address},
+    layout::{Address, BackendValue, NameClient, Task, address},
     links::{self, FROM_MESH, FROM_OUTSIDE, FROM_TASK},
     maps::Maps,
     pins::TO_OUTSIDE,
@@ -79,6 +79,7 @@ pub struct EbpfPlane {
     maps: Maps,
     sockets: Sockets,
     node_config: NodeConfig,
+    written: Written,
     served: BTreeMap<Frontend, Served>,
     /// The specifications of the served frontends, as they were given.
     specs: Frontends,
@@ -117,6 +118,23 @@ pub struct EbpfPlane {
     detached: Vec<PathBuf>,
 }
 
+/// What the kernel has of the parts of the configuration that grow with the node's tasks. `None` means that it has to be read.
+#[derive(Default)]
+struct Written {
+    attached: links::Attached,
+    links: Option<BTreeMap<u32, u32>>,
+    tasks: Option<BTreeMap<Address, Task>>,
+    name_clients: Option<BTreeMap<[u8; 4], NameClient>>,
+}
+
+/// The backends whose places may have changed with the configuration.
+#[derive(Debug)]
+enum Moved {
+    All,
+    /// The tasks of this node that have these addresses.
+    Local(BTreeSet<Address>),
+}
+
 /// The place of a backend. Network 0 means that it is out of reach.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct BackendLocation {
@@ -136,16 +154,32 @@ impl BackendLocation {
 
 impl EbpfPlane {
     /// Configures the plane. Writes the configuration into the maps, attaches the programs to the given links and to no
-    /// others, and repairs links that someone detached. Call this before the first plan is applied, at each change, and
-    /// now and then.
+    /// others, and repairs links that someone detached. Call this before the first plan is applied, and now and
+    /// then.
     ///
     /// # Errors
     /// All errors that occurred. Everything else is done.
     pub fn configure(&mut self, node_config: &NodeConfig) -> Result<(), Vec<EbpfError>> {
+        self.written = Written::default();
         self.node_config = node_config.clone();
+        self.drop_vanished_links();
+        self.apply_node_config()
+    }
+
+    /// Does the same as [`Self::configure`], but trusts that no other program has changed the tasks' entries and programs. So
+    /// its system calls do not grow with the node's tasks. Call this at each change.
+    ///
+    /// # Errors
+    /// All errors that occurred. Everything else is done.
+    pub fn follow(&mut self, node_config: &NodeConfig) -> Result<(), Vec<EbpfError>> {
+        self.written.attached.forget_replaced(&node_config.indexes);
+        self.node_config = node_config.clone();
+        self.apply_node_config()
+    }
+
+    fn apply_node_config(&mut self) -> Result<(), Vec<EbpfError>> {
         // The link of a task that ends disappears before the configuration says so, at any moment. So does the WireGuard link.
         // An error would cost the node's other tasks the fast path.
-        self.drop_vanished_links();
         loop {
             let result = self.follow_node_config();
             if result.is_ok() || !self.drop_vanished_links() {
@@ -167,11 +201,9 @@ impl EbpfPlane {
         let mut errors = Vec::new();
         let moved = self.write_node_config().unwrap_or_else(|error| {
             errors.push(error);
-            true
+            Moved::All
         });
-        if moved {
-            errors.extend(self.place_again().into_iter().map(EbpfError::Failed));
-        }
+        errors.extend(self.place_again(&moved).into_iter().map(EbpfError::Failed));
         errors.extend(self.settle_links());
         self.settle_sockets();
         if errors.is_empty() { Ok(()) } else { Err(errors) }
@@ -196,12 +228,29 @@ impl EbpfPlane {
             ),
             (FROM_TASK, tasks.collect()),
         ]);
-        links::settle(&mut self.object, links::has_tcx(), &self.pins, &wanted, &mut self.detached)
+        let attached = &mut self.written.attached;
+        links::follow(
+            &mut self.object,
+            links::has_tcx(),
+            &self.pins,
+            &wanted,
+            attached,
+            &mut self.detached,
+        )
     }
 
-    /// Writes all frontends again, because their backends may have moved. Returns the errors.
-    fn place_again(&mut self) -> Vec<OpError> {
-        let specs: Vec<_> = self.served.values().map(|served| Arc::clone(&served.spec)).collect();
+    /// Writes the frontends again whose backends may have moved. Returns the errors.
+    fn place_again(&mut self, moved: &Moved) -> Vec<OpError> {
+        let specs = self.served.values().map(|served| &served.spec);
+        let specs: Vec<_> = match moved {
+            Moved::All => specs.cloned().collect(),
+            Moved::Local(addresses) if addresses.is_empty() => Vec::new(),
+            Moved::Local(addresses) => {
+                let has_moved =
+                    |backend: &Backend| backend.local && addresses.contains(&address(backend.ip));
+                specs.filter(|spec| spec.backends.iter().any(has_moved)).cloned().collect()
+            }
+        };
         specs.iter().filter_map(|spec| self.upsert(spec).err()).collect()
     }
 
@@ -331,8 +380,8 @@ impl DataPlane for EbpfPlane {
         self.note_foreign(flows);
     }
 
-    fn stats(&self) -> PlaneStats {
-        self.read_stats()
+    fn stats_of(&self, is_wanted: &dyn Fn(&FrontendSpec) -> bool) -> PlaneStats {
+        self.read_stats(is_wanted)
     }
 
     fn flows(&self, limit: usize) -> Vec<FlowView> {

@@ -10,10 +10,10 @@ use portolan_plane::OpError;
 
 use super::EbpfPlane;
 use crate::{
+    NodeConfig,
     error::{Doing, full},
     layout::{MAX_NAME_CLIENTS, MAX_NAMES, NameClient, NameKey, NameServer},
     maps::{Hash, read},
-    netdev,
 };
 
 /// The answers that the programs give in place of the DNS server.
@@ -55,13 +55,16 @@ impl EbpfPlane {
         self.maps.name_server.set(0, server, 0).doing("write the DNS server's address")?;
 
         // A client that has lost a network must lose its names even if the other map cannot be written.
-        let clients = clients(names);
+        let clients = clients(names, &self.node_config);
         let are_clients_cut = clients.len() > MAX_NAME_CLIENTS as usize;
-        replace(&mut self.maps.name_clients, clients, MAX_NAME_CLIENTS, "DNS clients")?;
+        let known = self.written.name_clients.take();
+        let map = &mut self.maps.name_clients;
+        self.written.name_clients =
+            Some(replace(map, known, clients, MAX_NAME_CLIENTS, "DNS clients")?);
 
         if self.names.as_ref().is_none_or(|written| !Arc::ptr_eq(written, names)) {
             self.names = None;
-            replace(&mut self.maps.names, addresses(names), MAX_NAMES, "service names")?;
+            replace(&mut self.maps.names, None, addresses(names), MAX_NAMES, "service names")?;
             self.names = Some(Arc::clone(names));
         }
 
@@ -76,12 +79,12 @@ impl EbpfPlane {
     }
 }
 
-fn clients(names: &Names) -> BTreeMap<[u8; 4], NameClient> {
+fn clients(names: &Names, node_config: &NodeConfig) -> BTreeMap<[u8; 4], NameClient> {
     let mut clients = BTreeMap::new();
     for scope in &names.scopes {
         for (ip, link) in &scope.clients {
             // The task has just ended.
-            let Ok(ifindex) = netdev::index(link) else { continue };
+            let Ok(ifindex) = node_config.index(link) else { continue };
             let client = NameClient {
                 scope: hash(scope.id.bytes()),
                 ifindex,
@@ -105,14 +108,16 @@ fn addresses(names: &Names) -> BTreeMap<NameKey, [u8; 4]> {
 }
 
 /// Makes a map contain the first `capacity` entries of `wanted`. Removes before it adds, so that a full map has room.
+/// `known` is its present content, if it need not be read. Returns the new content.
 fn replace<K: aya::Pod + Ord, V: aya::Pod + PartialEq>(
     map: &mut Hash<K, V>,
+    known: Option<BTreeMap<K, V>>,
     wanted: BTreeMap<K, V>,
     capacity: u32,
     what: &str,
-) -> Result<(), OpError> {
+) -> Result<BTreeMap<K, V>, OpError> {
     let wanted: BTreeMap<K, V> = wanted.into_iter().take(capacity as usize).collect();
-    let present = read(map, what)?;
+    let present = known.map_or_else(|| read(map, what), Ok)?;
 
     for key in present.keys().filter(|key| !wanted.contains_key(key)) {
         map.remove(key).doing(format_args!("remove from {what}"))?;
@@ -122,7 +127,7 @@ fn replace<K: aya::Pod + Ord, V: aya::Pod + PartialEq>(
             map.insert(key, value, 0).doing(format_args!("write {what}"))?;
         }
     }
-    Ok(())
+    Ok(wanted)
 }
 
 /// Hashes a name as a query has it, in lower case and without the final zero.

@@ -10,7 +10,7 @@ use ipnetwork::Ipv4Network;
 use portolan_model::{Card, NetworkName, Protocol, SourceCheck, TaskLink, ipv6_of, ipv6_prefix};
 use portolan_plane::{Backend, Frontend, FrontendAddress, OpError};
 
-use super::{BackendLocation, EbpfPlane, served::port_bit};
+use super::{BackendLocation, EbpfPlane, Moved, served::port_bit};
 use crate::{
     EbpfError, NodeConfig, Ways,
     error::Doing,
@@ -20,7 +20,7 @@ use crate::{
         MAX_NETWORKS, Network, OWN, OWN_RESOLVER, PEER, PEER_AWAY, Ranged, Task, WAYS_DIFFER,
         WAYS_SEND_ENCRYPTED, WAYS_TAKE_ENCRYPTED, Way, address, array, host_order,
     },
-    maps::fill,
+    maps::{fill, read, write_differences},
     netdev,
 };
 
@@ -40,8 +40,8 @@ impl EbpfPlane {
         Ok(())
     }
 
-    /// Writes the configuration. Returns true if backends may have moved.
-    pub(super) fn write_node_config(&mut self) -> Result<bool, EbpfError> {
+    /// Writes the configuration. Returns the backends that may have moved.
+    pub(super) fn write_node_config(&mut self) -> Result<Moved, EbpfError> {
         let node_config = self.node_config.clone();
         let mut errors = Vec::new();
         self.write_ways(&node_config.ways)?;
@@ -94,7 +94,8 @@ impl EbpfPlane {
         fill(&mut self.maps.floating, &floating.collect(), "floating addresses")?;
         self.write_onward_ports(&node_config.onward_ports)?;
         let cards = node_config.cards.iter();
-        let cards = cards.filter_map(|(name, card)| Some((netdev::index(name).ok()?, bits(*card))));
+        let cards =
+            cards.filter_map(|(name, card)| Some((node_config.index(name).ok()?, bits(*card))));
         let private_gate = gate.filter(|gate| gate.has_ipsec_clients);
         let cards = cards.chain(private_gate.map(|_| (settings.gate_link, CARD_PRIVATE)));
         fill(&mut self.maps.cards, &cards.filter(|(_, bits)| *bits != 0).collect(), "cards")?;
@@ -117,12 +118,35 @@ impl EbpfPlane {
                 Err(error) => errors.push(error),
             }
         }
-        fill(&mut self.maps.links, &links, "links")?;
-        if fill(&mut self.maps.tasks, &tasks, "tasks")? {
+        let changed = self.write_tasks(links, tasks)?;
+        errors.pop().map_or(Ok(if moved { Moved::All } else { Moved::Local(changed) }), Err)
+    }
+
+    /// Writes the tasks, and the networks of their links. Returns the addresses whose entries have changed.
+    fn write_tasks(
+        &mut self,
+        links: BTreeMap<u32, u32>,
+        tasks: BTreeMap<Address, Task>,
+    ) -> Result<BTreeSet<Address>, OpError> {
+        let known = self.written.links.take();
+        let present = known.map_or_else(|| read(&self.maps.links, "links"), Ok)?;
+        write_differences(&mut self.maps.links, &present, &links, "links")?;
+        self.written.links = Some(links);
+
+        let known = self.written.tasks.take();
+        let present = known.map_or_else(|| read(&self.maps.tasks, "tasks"), Ok)?;
+        write_differences(&mut self.maps.tasks, &present, &tasks, "tasks")?;
+
+        let addresses = present.keys().chain(tasks.keys());
+        let changed: BTreeSet<Address> =
+            addresses.filter(|ip| present.get(*ip) != tasks.get(*ip)).copied().collect();
+        // A task that is only added leaves no flows behind, unless the map is new and the flows are inherited.
+        let is_first = present.is_empty() && !changed.is_empty();
+        if is_first || changed.iter().any(|ip| present.contains_key(ip)) {
             self.forget_deliveries(&tasks)?;
-            moved = true;
         }
-        errors.pop().map_or(Ok(moved), Err)
+        self.written.tasks = Some(tasks);
+        Ok(changed)
     }
 
     /// Writes the ways to other nodes. Between the steps, no packet leaves in clear text that must not, and none is
@@ -242,7 +266,7 @@ impl EbpfPlane {
     }
 
     fn task(&self, task: &TaskLink) -> Result<Task, EbpfError> {
-        let ifindex = netdev::index(&task.link)?;
+        let ifindex = self.node_config.index(&task.link)?;
         let network = self.vni(&task.network);
         let network = network.and_then(|vni| self.places.get(&vni)).copied();
         let what = format_args!("use link {} of network {}", task.link, task.network);

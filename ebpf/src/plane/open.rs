@@ -150,6 +150,7 @@ impl EbpfPlane {
             maps,
             sockets: Sockets::default(),
             node_config: NodeConfig::default(),
+            written: super::Written::default(),
             served: BTreeMap::new(),
             specs: Frontends::new(),
             lists: Lists::default(),

@@ -102,7 +102,7 @@ impl EbpfPlane {
         let changed = works(&now) != works(&self.proofs) || now.failed != self.proofs.failed;
         self.proofs = now;
         if changed {
-            self.place_again().into_iter().next().map_or(Ok(()), Err)?;
+            self.place_again(&super::Moved::All).into_iter().next().map_or(Ok(()), Err)?;
         }
         Ok(changed)
     }

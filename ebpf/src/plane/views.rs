@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use aya::maps::PerCpuValues;
 use portolan_model::TaskId;
 use portolan_plane::{
-    BackendStats, ConnectTimes, FlowView, Frontend, FrontendStats, Held, OpError, Outcomes,
-    PlaneKind, PlaneStats,
+    BackendStats, ConnectTimes, FlowView, Frontend, FrontendSpec, FrontendStats, Held, OpError,
+    Outcomes, PlaneKind, PlaneStats,
 };
 
 use super::{EbpfPlane, life::Life, sweep::now, totals::FrontendTotals};
@@ -16,10 +16,11 @@ use crate::{
 };
 
 impl EbpfPlane {
-    pub(super) fn read_stats(&self) -> PlaneStats {
+    pub(super) fn read_stats(&self, is_wanted: &dyn Fn(&FrontendSpec) -> bool) -> PlaneStats {
         let (none, mut refusals) = (FrontendTotals::default(), self.refusals());
         let held = self.held();
-        let frontends = self.served.iter().map(|(frontend, served)| {
+        let wanted = self.served.iter().filter(|(_, served)| is_wanted(&served.spec));
+        let frontends = wanted.map(|(frontend, served)| {
             let frontend_totals = self.totals.get(frontend).unwrap_or(&none);
             let here = served.spec.backends.iter().filter_map(|backend| {
                 let stats = self.backend_stats(*served.indexes.get(&backend.task)?);
@@ -107,13 +108,15 @@ impl EbpfPlane {
             })
             .collect();
         let now = now();
+        let mut generations = BTreeMap::new();
         // Flows that cannot be read are left out.
         let flows = self.table.iter().flatten();
         let entries = flows.filter(|(_, flow)| flow.kind == FLOW_ENTRY);
         let views = entries.filter_map(|(tuple, flow)| {
             let (frontend, task) = owners.get(&flow.backend)?;
-            let backend = self.maps.backends.get(&flow.backend, 0).ok()?;
-            let current = backend.generation == flow.generation;
+            let read = || Some(self.maps.backends.get(&flow.backend, 0).ok()?.generation);
+            let generation = (*generations.entry(flow.backend).or_insert_with(read))?;
+            let current = generation == flow.generation;
             (Life::of(&flow, current, now) == Life::Live).then(|| FlowView {
                 client: read_end(tuple.saddr, tuple.sport),
                 frontend: (*frontend).clone(),

@@ -174,7 +174,7 @@ async fn flows(
     }
     let (usual, most) = FLOWS;
     let limit = limit.unwrap_or(usual).min(most);
-    let filter = FlowFilter { limit, service };
+    let filter = FlowFilter { limit, is_newest_first: true, service };
     Ok(Json(shared.components.forwarding.plane.flows(filter).await))
 }
 

@@ -123,7 +123,7 @@ pub(crate) async fn run(config: Config, inheritance: Inheritance) -> anyhow::Res
         Arc::clone(&config),
         relay,
         Arc::clone(&empty),
-        overlay.status(),
+        &overlay,
         (Looks::new()?, rules),
     );
     let dns = Arc::new(DnsServer::new(dns_config(&config))?);

@@ -85,7 +85,8 @@ async fn snapshots(shared: &Shared) {
 }
 
 async fn count_clients(shared: &Shared) {
-    let stats = shared.components.forwarding.plane.stats();
+    let selection = shared.components.history.counted_frontends();
+    let stats = shared.components.forwarding.plane.stats_of(selection);
     if let Ok(stats) = timeout(COUNT_INTERVAL.1, stats).await {
         shared.components.history.count_clients(&stats);
     }

@@ -48,7 +48,7 @@ pub use crate::{
     error::{Failure, OverlayError, Subject},
     floating::{AddressLink, Echo, Heard, Leases, Misfit, Neighbours, Station},
     host::{
-        bridges::{ForeignBridge, foreign_bridges},
+        bridges::ForeignBridge,
         changes::{Changes, Looks},
         docker_balancers::{Balancer, BalancerTable, BalancerWatch, lacks_nft_balancers},
         docker_overlays::{DockerLinks, OverlayLinks},
@@ -63,7 +63,7 @@ pub use crate::{
     },
     names::{TUNNEL as TUNNEL_LINK, VXLAN as VXLAN_LINK},
     netlink::{
-        NetlinkError,
+        LinkTable, NetlinkError,
         conntrack::{Tracker, forget_udp_flows, forget_unanswered_flows, mark_flows},
         sock_diag::{ConnectedUdp, TcpSocket},
     },

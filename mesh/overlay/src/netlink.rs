@@ -11,6 +11,7 @@ mod generic;
 pub(crate) mod ipvs;
 mod lease;
 mod link;
+mod link_table;
 mod namespace;
 mod neighbour;
 mod port;
@@ -36,6 +37,7 @@ pub(crate) use address::Address;
 pub(crate) use classic_bpf::Instruction;
 pub(crate) use lease::is_renewal;
 pub(crate) use link::{Framing, Kind, Link, NewLink, Peer};
+pub use link_table::LinkTable;
 pub(crate) use neighbour::Neighbour;
 pub(crate) use raw::{ACK, DUMP, exchange};
 pub(crate) use redirect::{Direction, Filter};
@@ -139,6 +141,8 @@ impl fmt::Display for Detail<'_> {
 pub(crate) struct Netlink {
     socket: Socket,
     sequence: u32,
+    /// The table that answers [`Self::links`], if the socket is in the node's own namespace.
+    table: Option<LinkTable>,
 }
 
 /// `NLMSG_*` of netlink(7).
@@ -157,6 +161,11 @@ impl Netlink {
         Self::open_for(NETLINK_ROUTE)
     }
 
+    /// Does the same, and takes the links from a table of that namespace.
+    pub(crate) fn with_table(table: LinkTable) -> io::Result<Self> {
+        Ok(Self { table: Some(table), ..Self::open()? })
+    }
+
     fn open_for(protocol: isize) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
@@ -164,7 +173,7 @@ impl Netlink {
         socket.set_ext_ack(true)?;
         // With this option the kernel applies the request's filters to dumps, and refuses unknown attributes.
         socket.set_netlink_get_strict_chk(true)?;
-        Ok(Self { socket, sequence: 0 })
+        Ok(Self { socket, sequence: 0, table: None })
     }
 
     /// Sends a request for one change. `flags` are flags such as `NLM_F_CREATE`.

@@ -22,7 +22,7 @@ use crate::{
         ranges::Ranges,
         underlay::{FALLBACK_MTU, FALLBACK_TUNNEL_MTU, OVERHEAD_V4},
     },
-    netlink::{Link, Netlink},
+    netlink::{Link, LinkTable, Netlink},
     networks::{desired::DesiredNetwork, links::Settings},
     packet_filter::PacketFilter,
     packet_sizes::IPV6_MIN_MTU,
@@ -36,6 +36,7 @@ use crate::{
 pub struct Overlay {
     config: Config,
     netlink: Netlink,
+    link_table: LinkTable,
     filter: PacketFilter,
     /// The MTU of the overlay's links.
     mtu: u32,
@@ -82,8 +83,10 @@ impl Overlay {
     /// # Errors
     /// Fails without root or `CAP_NET_ADMIN`, or if the kernel does not list its links.
     pub fn open(config: Config, watch: Watch) -> Result<Self, OverlayError> {
+        let link_table = LinkTable::open().map_err(OverlayError::Open)?;
         let mut overlay = Self {
-            netlink: Netlink::open().map_err(OverlayError::Open)?,
+            netlink: Netlink::with_table(link_table.clone()).map_err(OverlayError::Open)?,
+            link_table,
             filter: PacketFilter::new(watch, config.node_address),
             mtu: FALLBACK_MTU,
             plain_mtu: FALLBACK_MTU,
@@ -112,6 +115,11 @@ impl Overlay {
         let links = overlay.links()?;
         (overlay.attached, overlay.tunnel_link) = (count(&links), TunnelLink::adopt(&links));
         Ok(overlay)
+    }
+
+    /// Returns the table of the node's links, for other threads.
+    pub const fn link_table(&self) -> &LinkTable {
+        &self.link_table
     }
 
     /// Tells the overlay whether the fast path's programs handle all packets of tasks. From the next pass on, the packet

@@ -10,7 +10,7 @@ use std::{
 use portolan_model::{Remedy, ServiceId, TaskId};
 use serde::Serialize;
 
-use crate::{Frontend, Frontends, Plan, Remainders};
+use crate::{Frontend, FrontendSpec, Frontends, Plan, Remainders};
 
 /// The kind of a plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -293,7 +293,12 @@ pub trait DataPlane {
     fn leave_udp_flows(&mut self, _flows: &[[SocketAddr; 2]]) {}
 
     /// Returns the plane's counters.
-    fn stats(&self) -> PlaneStats;
+    fn stats(&self) -> PlaneStats {
+        self.stats_of(&|_| true)
+    }
+
+    /// Returns the counters of some frontends.
+    fn stats_of(&self, is_wanted: &dyn Fn(&FrontendSpec) -> bool) -> PlaneStats;
 
     /// Returns at most `limit` live flows.
     fn flows(&self, limit: usize) -> Vec<FlowView>;

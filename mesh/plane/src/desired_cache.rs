@@ -84,8 +84,10 @@ impl DesiredCache {
     }
 
     pub(crate) fn set_local_services(&mut self, services: BTreeMap<ServiceId, BTreeSet<IpAddr>>) {
-        self.local_services = services;
-        self.last = None;
+        if self.local_services != services {
+            self.local_services = services;
+            self.last = None;
+        }
     }
 
     /// Continues the holds of the last agent's frontends.

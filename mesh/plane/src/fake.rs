@@ -38,7 +38,7 @@ impl DataPlane for FakePlane {
         Vec::new()
     }
 
-    fn stats(&self) -> PlaneStats {
+    fn stats_of(&self, _: &dyn Fn(&crate::FrontendSpec) -> bool) -> PlaneStats {
         PlaneStats::default()
     }
 
@@ -90,8 +90,8 @@ impl DataPlane for FaultyPlane {
         failures
     }
 
-    fn stats(&self) -> PlaneStats {
-        self.inner.stats()
+    fn stats_of(&self, is_wanted: &dyn Fn(&crate::FrontendSpec) -> bool) -> PlaneStats {
+        self.inner.stats_of(is_wanted)
     }
 
     fn flows(&self, limit: usize) -> Vec<FlowView> {

@@ -262,9 +262,10 @@ impl DataPlane for Relay {
         each.flatten().collect()
     }
 
-    fn stats(&self) -> PlaneStats {
+    fn stats_of(&self, is_wanted: &dyn Fn(&FrontendSpec) -> bool) -> PlaneStats {
         let frontends = read(&self.table);
-        let frontends = frontends.values().map(|served| served.stats(&self.engine.quarantine));
+        let wanted = frontends.values().filter(|served| is_wanted(&served.spec()));
+        let frontends = wanted.map(|served| served.stats(&self.engine.quarantine));
         PlaneStats {
             frontends: frontends.collect(),
             connect_times: *lock(&self.engine.connect_times),

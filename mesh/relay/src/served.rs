@@ -329,6 +329,10 @@ impl Served {
         }
     }
 
+    pub(crate) fn spec(&self) -> Arc<FrontendSpec> {
+        Arc::clone(&self.route.load().spec)
+    }
+
     /// Returns the counters.
     pub(crate) fn stats(&self, quarantine: &Quarantine) -> FrontendStats {
         let (route, now) = (self.route.load(), Instant::now());

@@ -342,7 +342,8 @@ fn a_task_that_comes_again_elsewhere_ends_the_flows_to_its_old_place() {
 
         let task = rig.plane.node_config.tasks.get_mut(&Ipv4Addr::from(LOCAL.0)).unwrap();
         task.mac = MacAddress([2, 0, 0, 0, 0, 7]);
-        assert!(rig.plane.write_node_config().unwrap(), "something moved");
+        let moved = rig.plane.write_node_config().unwrap();
+        assert!(matches!(moved, Moved::Local(addresses) if !addresses.is_empty()));
         assert!(rig.flow(LOCAL, CLIENT, 17).is_some() && rig.flow(LOCAL, other, 17).is_none());
         rig.serve(Protocol::Udp, &[LOCAL]);
         let new = udp((CLIENT.0, 2), FRONTEND, b"x");

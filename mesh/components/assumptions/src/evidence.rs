@@ -15,8 +15,8 @@ use portolan_docker::{
 use portolan_model::{DockerAddress, Snapshot};
 use portolan_netfilter::Reading;
 use portolan_overlay::{
-    Balancer, BalancerTable, DockerLinks, NetnsRef, docker_peers, foreign_bridges,
-    ingress_balancer, network_balancer,
+    Balancer, BalancerTable, DockerLinks, LinkTable, NetnsRef, docker_peers, ingress_balancer,
+    network_balancer,
 };
 use sandboxes::DockerNamespaces;
 use tokio::task::block_in_place;
@@ -219,7 +219,9 @@ fn read_node(observed: &Observed, rules: Option<&Reading>) -> NodeEvidence {
     NodeEvidence {
         rules: rules.unwrap_or_default(),
         // The overlay reports a kernel that does not list its links.
-        bridges: foreign_bridges(Ipv4Addr::UNSPECIFIED.into()).unwrap_or_default(),
+        bridges: (LinkTable::open().ok())
+            .and_then(|links| links.foreign_bridges(Ipv4Addr::UNSPECIFIED.into()).ok())
+            .unwrap_or_default(),
         own_cgroups: isolated.take(SAMPLE_SIZE).filter_map(sandboxes::has_own_cgroup).collect(),
     }
 }

@@ -54,7 +54,7 @@ use forwarding::{
 use portolan_docker::{EngineLink, EngineView};
 use portolan_model::Snapshot;
 use portolan_netfilter::{RELAY_TABLE, Table};
-use portolan_overlay::{ForeignBridge, foreign_bridges};
+use portolan_overlay::{ForeignBridge, LinkTable};
 use portolan_plane::{AllowLists, EnginePorts};
 use sandboxes::{Inventory, Sandboxes};
 use tokio::{
@@ -125,6 +125,7 @@ impl Entrances {
             lists: named_lists.lists(),
             named_lists: named_lists.clone(),
             engine_ports: EnginePorts::default(),
+            link_table: forwarding.overlay.link_table(),
             bridges: None,
             first_ephemeral: first_ephemeral_port(),
             early_flows: block_in_place(|| EarlyFlows::new(found.ports.value())),
@@ -183,6 +184,7 @@ struct Follower {
     plane: PlaneHandle,
     /// Changes when the node's interfaces do.
     overlay: watch::Receiver<OverlayStatus>,
+    link_table: LinkTable,
     engine: Option<watch::Receiver<EngineView>>,
     lists: watch::Receiver<AllowLists>,
     named_lists: NamedLists,
@@ -314,7 +316,7 @@ impl Follower {
         let has_new_interfaces = self.overlay.borrow_and_update().has_changed();
         if has_new_inventory || has_new_interfaces || self.bridges.is_none() {
             // The overlay reports it if the kernel does not list its interfaces.
-            self.bridges = foreign_bridges(self.inputs.config.advertise).ok();
+            self.bridges = self.link_table.foreign_bridges(self.inputs.config.advertise).ok();
         }
         let known =
             self.engine.as_mut().and_then(|engine| engine.borrow_and_update().known.clone());

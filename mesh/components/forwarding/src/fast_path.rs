@@ -9,7 +9,7 @@ mod status;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
-    path::Path,
+    path::{Path, PathBuf},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -42,6 +42,9 @@ const SWEEP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// path's configuration.
 const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The time between two comparisons of the programs and their maps with the configuration. Other programs can change them.
+const CHECK_INTERVAL: Duration = Duration::from_secs(9);
+
 /// The time between two renewals of the programs' lease.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 /// The lease. It lasts for 30 s after the agent's end, wherever that falls between two renewals.
@@ -58,6 +61,9 @@ pub(crate) struct FastPath {
     encryption: Setting,
     direct_return: DirectReturnCheck,
     cgroup: Cgroup,
+    /// Its root at the last check.
+    cgroup_root: Option<PathBuf>,
+    check_at: Instant,
     state: State,
     /// The fault that it has had since it was opened.
     flaw: Option<String>,
@@ -130,6 +136,8 @@ impl FastPath {
             encryption: Setting::default(),
             direct_return: DirectReturnCheck::new(config.direct_server_return),
             cgroup: Cgroup::default(),
+            cgroup_root: None,
+            check_at: Instant::now(),
             state: State::New,
             flaw: None,
             errors: BTreeSet::new(),
@@ -180,9 +188,14 @@ impl FastPath {
     pub(crate) fn is_settled(&self) -> bool {
         match self.state {
             State::Off(_) | State::Absent { .. } => true,
-            State::Serving { .. } => self.alone && self.errors.is_empty() && !self.is_proving,
+            State::Serving { .. } => !self.needs_check() && !self.is_proving,
             State::New | State::Loading { .. } | State::Waiting { .. } => false,
         }
+    }
+
+    /// Returns true if [`Self::look`] has to compare everything with the kernel, and not only write what has changed.
+    fn needs_check(&self) -> bool {
+        !self.alone || !self.errors.is_empty() || self.check_at <= Instant::now()
     }
 
     /// Starts or finishes loading if that is due. Configures the fast path, which also repairs it,
@@ -215,8 +228,12 @@ impl FastPath {
         let Some(node_network) = node_network else {
             return false;
         };
-        self.note_lost_pins();
-        let cgroup = self.cgroup.root();
+        let is_check = self.note_lost_pins() || self.needs_check();
+        if is_check {
+            self.check_at = Instant::now() + CHECK_INTERVAL;
+            self.cgroup_root = self.cgroup.root();
+        }
+        let cgroup = self.cgroup_root.clone();
         if let Some(plane) = planes.fast_path_mut() {
             self.direct_return.update(plane, Instant::now());
         }
@@ -240,7 +257,8 @@ impl FastPath {
             _ => false,
         };
         if !new && let Some(plane) = planes.fast_path_mut() {
-            let configured = plane.configure(&node_config);
+            let configured =
+                if is_check { plane.configure(&node_config) } else { plane.follow(&node_config) };
             self.note(configured);
             self.note_detached(plane);
             // Its maps are filled by now, so no packet needs the other programs.
@@ -301,7 +319,7 @@ impl FastPath {
     /// the snapshot of the last [`Self::look`].
     pub(crate) fn settle<S: DataPlane>(&mut self, planes: &mut Planes<S, EbpfPlane>) {
         if let (Some(exact), Some(plane)) = (self.narrower.take(), planes.fast_path_mut()) {
-            let configured = plane.configure(&exact);
+            let configured = plane.follow(&exact);
             self.note(configured);
         }
     }
@@ -501,17 +519,18 @@ impl FastPath {
     }
 
     /// Counts the pins that have disappeared since the last call of [`Self::look`]. Removing the pin
-    /// of a BPF link also detaches its program. `configure`, which runs next, attaches it again.
-    fn note_lost_pins(&mut self) {
-        let present = pins::names(&self.options.pins);
-        let gone = self.pinned.iter().filter(|pin| !present.contains(pin));
-        for pin in gone {
+    /// of a BPF link also detaches its program. `configure`, which runs next, attaches it again. Returns true if there are any.
+    fn note_lost_pins(&mut self) -> bool {
+        let present: BTreeSet<String> = pins::names(&self.options.pins).into_iter().collect();
+        let gone: Vec<&String> = self.pinned.iter().filter(|pin| !present.contains(*pin)).collect();
+        for pin in &gone {
             tracing::warn!(
                 pin,
                 "another program removed a pin of the fast path; repairing the fast path"
             );
             self.lost_pins += 1;
         }
+        !gone.is_empty()
     }
 
     /// Counts the programs that were detached through their link, whose pin stays.

@@ -15,11 +15,10 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use nix::{ifaddrs::getifaddrs, sys::socket::SockaddrStorage};
 use portolan_firewall::{Clients, Family, Firewall, Link, Node, Translation};
 use portolan_model::Protocol;
 use portolan_netfilter::{Reader, Reading, UserChain, Watch};
-use portolan_overlay::NodeNetwork;
+use portolan_overlay::{LinkTable, NodeNetwork};
 use portolan_plane::{Frontend, FrontendAddress, Frontends};
 use portolan_relay::Relay;
 
@@ -34,6 +33,7 @@ type Port = (Protocol, u16);
 /// The firewall as the thread of the planes sees it.
 pub(crate) struct Watcher {
     pub(crate) reader: Reader,
+    link_table: LinkTable,
     /// The rules and the node from which the current firewall was made.
     known: Option<(Arc<Reading>, Node)>,
     user_chain: user_chain::Writer,
@@ -42,8 +42,9 @@ pub(crate) struct Watcher {
 
 impl Watcher {
     /// Reads the rules of the calling thread's network namespace.
-    pub(crate) fn start(watch: Watch) -> Self {
+    pub(crate) fn start(watch: Watch, link_table: LinkTable) -> Self {
         Self {
+            link_table,
             reader: Reader::start(watch),
             known: None,
             user_chain: user_chain::Writer::default(),
@@ -53,7 +54,8 @@ impl Watcher {
 
     /// Returns the firewall if its rules or the node's links have changed since the last call.
     pub(crate) fn changed(&mut self, node_network: Option<&NodeNetwork>) -> Option<Arc<Firewall>> {
-        let node = node(node_network, &subnets());
+        // The overlay reports it if the kernel does not list its links.
+        let node = node(node_network, &self.link_table.subnets().unwrap_or_default());
         if self
             .known
             .as_ref()
@@ -199,26 +201,6 @@ fn gateway_subnets(node: &Node) -> Clients {
 
 /// The subnets of the node's links, by name.
 type Subnets = BTreeMap<String, BTreeSet<IpNetwork>>;
-
-/// Reads the subnets of all links from the kernel.
-fn subnets() -> Subnets {
-    let ip = |address: Option<SockaddrStorage>| {
-        let address = address?;
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-        v4.or_else(|| Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())))
-    };
-    let mut subnets = Subnets::new();
-    for interface in getifaddrs().into_iter().flatten() {
-        let of_link = subnets.entry(interface.interface_name).or_default();
-        let network = ip(interface.address)
-            .zip(ip(interface.netmask))
-            .and_then(|(ip, mask)| IpNetwork::with_netmask(ip, mask).ok());
-        // All links have the same `fe80::/64`.
-        let apart = |network: &IpNetwork| !matches!(network.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local());
-        of_link.extend(network.filter(apart));
-    }
-    subnets
-}
 
 /// Returns the links and addresses for which the rules are evaluated. Until the overlay has read
 /// the node's links, clients may use any of them.

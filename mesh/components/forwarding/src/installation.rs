@@ -6,6 +6,7 @@ use portolan_api::{ClosedPorts, Code, Problem};
 use portolan_config::Config;
 use portolan_model::{PlaneChoice, Protocol, with_causes};
 use portolan_netfilter::Watch;
+use portolan_overlay::LinkTable;
 
 pub use crate::balancer::has_ipvs;
 use crate::{fast_path::pins, firewall::Watcher, gate};
@@ -15,7 +16,8 @@ const SWARM_GOSSIP: u16 = 7946;
 
 /// Evaluates the node's firewall for gossip and overlay packets from other nodes.
 pub fn closed_ports(config: &Config, peers: &[IpAddr]) -> ClosedPorts {
-    let firewall = Watcher::start(Watch::default()).changed(None).unwrap_or_default();
+    let watcher = LinkTable::open().map(|links| Watcher::start(Watch::default(), links));
+    let firewall = watcher.ok().and_then(|mut watcher| watcher.changed(None)).unwrap_or_default();
     let mut closed = ClosedPorts::default();
     let ports = [
         (Protocol::Tcp, config.gossip_port),

@@ -14,8 +14,8 @@ use portolan_api::{Code, Problem};
 use portolan_model::{DockerPhase, NetworkName, NodeId, Setting, Snapshot, TaskId, with_causes};
 use portolan_netfilter::Watch;
 use portolan_overlay::{
-    Attachment, Counters, Diversion, Failure, LeftLink, Looks, NodeNetwork, Overlay, OverlayError,
-    Plug, Subject, TunnelPeer,
+    Attachment, Counters, Diversion, Failure, LeftLink, LinkTable, Looks, NodeNetwork, Overlay,
+    OverlayError, Plug, Subject, TunnelPeer,
 };
 use tokio::sync::{oneshot, watch};
 
@@ -145,6 +145,7 @@ pub struct OverlayHandle {
     counted: watch::Receiver<Counters>,
     tunnel_peers: watch::Receiver<TunnelPeers>,
     status: watch::Receiver<OverlayStatus>,
+    link_table: LinkTable,
 }
 
 /// Starts the thread. It ends when the last handle is dropped.
@@ -172,7 +173,7 @@ pub fn start(
                 let addresses = status.partial_network.iter().flat_map(|node| &node.link_addresses);
                 status.addresses.extend(addresses);
             });
-            drop(ready.send(Ok(())));
+            drop(ready.send(Ok(overlay.link_table().clone())));
             let (snapshot, failures, all_known) = (None, Vec::new(), false);
             let last_pass = Instant::now();
             let (stamps, last_peers) = (StampPrograms::new(pins), last_pass);
@@ -194,10 +195,9 @@ pub fn start(
         }
         Err(error) => drop(ready.send(Err(error))),
     });
-    if let Ok(Err(error)) = opened.recv() {
-        return Err(error);
-    }
-    Ok((OverlayHandle { mailbox, counted, tunnel_peers, status: watcher }, thread))
+    let crashed = |_| OverlayError::Open(std::io::Error::other(ENDED));
+    let link_table = opened.recv().map_err(crashed)??;
+    Ok((OverlayHandle { mailbox, counted, tunnel_peers, status: watcher, link_table }, thread))
 }
 
 impl OverlayHandle {
@@ -270,6 +270,11 @@ impl OverlayHandle {
     pub async fn clean(&self) -> Result<(), Vec<String>> {
         let answer = self.mailbox.ask(Request::Clean).await;
         answer.unwrap_or_else(|| Err(vec![ENDED.to_owned()]))
+    }
+
+    /// Returns the table of the node's links.
+    pub fn link_table(&self) -> LinkTable {
+        self.link_table.clone()
     }
 
     /// Returns a receiver of the overlay's status.

@@ -17,7 +17,7 @@ use portolan_api::Problem;
 use portolan_config::Config;
 use portolan_ebpf::{Counter, Names};
 use portolan_firewall::{Family, Firewall};
-use portolan_model::{Protocol, Snapshot};
+use portolan_model::{Protocol, ServiceId, Snapshot};
 use portolan_netfilter::{Reading, Watch};
 use portolan_overlay::Looks;
 use portolan_plane::{
@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     fast_path::FastPathStatus,
     mailbox::{Mailbox, mailbox},
-    overlay::{OverlayHandle, OverlayStatus},
+    overlay::OverlayHandle,
     overload::Overload,
 };
 use worker::Worker;
@@ -58,7 +58,7 @@ enum Request {
     Configure(oneshot::Sender<()>),
     Clients(oneshot::Sender<Result<Vec<ClientStats>, String>>),
     ConfirmBans(oneshot::Sender<Result<(), String>>),
-    Stats(oneshot::Sender<PlanesStats>),
+    Stats(Option<Selection>, oneshot::Sender<PlanesStats>),
     Flows(FlowFilter, oneshot::Sender<Vec<ServiceFlow>>),
     Rules(oneshot::Sender<Arc<Reading>>),
     Compare(oneshot::Sender<Vec<String>>),
@@ -66,11 +66,22 @@ enum Request {
     TakeDown(oneshot::Sender<Result<(), String>>),
 }
 
+/// A selection of frontends.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    /// The services whose frontends are all wanted.
+    pub services: BTreeSet<ServiceId>,
+    /// Further frontends, of whichever service.
+    pub frontends: BTreeSet<Frontend>,
+}
+
 /// A selection of flows.
 #[derive(Debug, Clone)]
 pub struct FlowFilter {
     /// The maximum number of flows of each plane.
     pub limit: usize,
+    /// True if the newest flows are wanted, in that order. Finding them takes a look at all flows.
+    pub is_newest_first: bool,
     /// The name or ID of the only service whose flows are wanted.
     pub service: Option<String>,
 }
@@ -78,7 +89,7 @@ pub struct FlowFilter {
 impl FlowFilter {
     /// Selects flows of all services.
     pub const fn any(limit: usize) -> Self {
-        Self { limit, service: None }
+        Self { limit, is_newest_first: false, service: None }
     }
 }
 
@@ -158,17 +169,20 @@ pub fn start(
     config: Arc<Config>,
     relay: Relay,
     snapshot: Arc<Snapshot>,
-    overlay: watch::Receiver<OverlayStatus>,
+    overlay: &OverlayHandle,
     (looks, rules): (Looks, Watch),
 ) -> (PlaneHandle, JoinHandle<Relay>) {
     let (mailbox, inbox) = mailbox();
     let (unanswered_sender, unanswered) = watch::channel(Vec::new());
     let (status, watcher) = watch::channel(None);
+    let firewall = (rules, overlay.link_table());
+    let overlay = overlay.status();
     let thread = base::spawn(c"planes", move || {
         Worker::new(
             &config,
             (relay, snapshot),
-            (overlay, looks, rules),
+            (overlay, looks),
+            firewall,
             (status, unanswered_sender),
         )
         .run(inbox)
@@ -201,7 +215,13 @@ impl PlaneHandle {
 
     /// Returns the planes' counters.
     pub async fn stats(&self) -> PlanesStats {
-        let answer = self.mailbox.ask(Request::Stats).await;
+        let answer = self.mailbox.ask(|reply| Request::Stats(None, reply)).await;
+        answer.unwrap_or_default()
+    }
+
+    /// Returns the counters of some frontends. Reading all takes two system calls for each backend.
+    pub async fn stats_of(&self, selection: Selection) -> PlanesStats {
+        let answer = self.mailbox.ask(|reply| Request::Stats(Some(selection), reply)).await;
         answer.unwrap_or_default()
     }
 

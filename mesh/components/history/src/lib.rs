@@ -20,7 +20,7 @@ use std::{
 };
 
 use base::{Inputs, now_ms};
-use forwarding::planes::PlanesStats;
+use forwarding::planes::{PlanesStats, Selection};
 use peers::{Peers, Request};
 use portolan_api::{Code, Event, EventFilter, Events, Problem, Unanswered};
 use portolan_model::Snapshot;
@@ -179,6 +179,11 @@ impl History {
     /// Returns true while a service's gap is recorded only if it has callers.
     pub fn has_unconfirmed_gap(&self) -> bool {
         self.state().checkpoint.outages.has_unconfirmed_gap()
+    }
+
+    /// Returns the frontends whose counters [`Self::count_clients`] needs.
+    pub fn counted_frontends(&self) -> Selection {
+        self.state().checkpoint.outages.selection()
     }
 
     /// Counts the clients of the services that have no task.

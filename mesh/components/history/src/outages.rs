@@ -4,7 +4,7 @@ mod counters;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forwarding::planes::PlanesStats;
+use forwarding::planes::{PlanesStats, Selection};
 use portolan_api::{AffectedClients, Event, Loss, Uncounted};
 use portolan_model::{
     Availability, NodeId, NodeState, Protocol, ServiceId, ServiceState, ServiceView, Snapshot,
@@ -87,6 +87,15 @@ impl Outages {
         outages.any(|outage| {
             outage.has_frontends() || outage.unconfirmed.is_some() || outage.ended_ms.is_some()
         })
+    }
+
+    /// Returns the frontends whose counters [`Self::count`] needs. A port may have passed to another service.
+    pub(crate) fn selection(&self) -> Selection {
+        let ports = self.0.values().flat_map(|outage| outage.counters.ports());
+        Selection {
+            services: self.0.keys().cloned().collect(),
+            frontends: ports.cloned().collect(),
+        }
     }
 
     pub(crate) fn has_unconfirmed_gap(&self) -> bool {

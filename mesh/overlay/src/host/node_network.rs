@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
+    sync::Arc,
 };
 
 use ipnetwork::{IpNetwork, Ipv4Network};
@@ -63,6 +64,8 @@ pub struct NodeNetwork {
     pub networks: BTreeMap<NetworkName, NetworkLink>,
     /// The attached tasks, by address.
     pub tasks: BTreeMap<Ipv4Addr, TaskLink>,
+    /// The index of each link, by name.
+    pub indexes: Arc<BTreeMap<String, u32>>,
 }
 
 impl NodeNetwork {
@@ -79,7 +82,8 @@ impl NodeNetwork {
             .filter(|address| is_own(address.ip))
             .map(|address| address.link)
             .collect();
-        let mut node_network = Self::default();
+        let indexes = links.iter().map(|link| (link.name.clone(), link.index));
+        let mut node_network = Self { indexes: Arc::new(indexes.collect()), ..Self::default() };
         for link in links.iter().filter(|link| is_outside(link, &by_index)) {
             match link.framing {
                 Framing::Ethernet => node_network.outside.insert(link.name.clone()),

@@ -229,6 +229,9 @@ fn set(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
 impl Netlink {
     /// Lists all links.
     pub(crate) fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
+        if let Some(table) = &self.table {
+            return table.links();
+        }
         // Leave out the statistics, which are half of the answer.
         let brief = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         let request = RouteNetlinkMessage::GetLink(set(0, vec![brief]));
@@ -237,9 +240,16 @@ impl Netlink {
 
     /// Returns the link with this name, or `None` if there is none.
     pub(crate) fn link(&mut self, name: &str) -> Result<Option<Link>, NetlinkError> {
-        let name = LinkAttribute::IfName(name.to_owned());
-        let request = RouteNetlinkMessage::GetLink(set(0, vec![name]));
-        self.send(request, NLM_F_REQUEST | NLM_F_ACK)?;
+        self.get_link(set(0, vec![LinkAttribute::IfName(name.to_owned())]))
+    }
+
+    /// Returns the link with this index, or `None` if there is none.
+    pub(super) fn link_at(&mut self, index: u32) -> Result<Option<Link>, NetlinkError> {
+        self.get_link(set(index, vec![LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])]))
+    }
+
+    fn get_link(&mut self, request: LinkMessage) -> Result<Option<Link>, NetlinkError> {
+        self.send(RouteNetlinkMessage::GetLink(request), NLM_F_REQUEST | NLM_F_ACK)?;
         let mut found = None;
         match self.receive(|kind, payload| found = Link::parse(kind, payload)) {
             Err(error) if error.errno() == Some(Errno::NODEV) => Ok(None),

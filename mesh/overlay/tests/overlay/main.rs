@@ -16,6 +16,7 @@ mod docker;
 mod ipv6;
 mod isolation;
 mod lifecycle;
+mod link_table;
 mod node_address;
 mod node_network;
 mod outside;

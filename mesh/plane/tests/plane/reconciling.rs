@@ -24,8 +24,8 @@ impl DataPlane for Shared {
     fn apply(&mut self, plan: &Plan) -> Vec<Failure> {
         self.0.borrow_mut().apply(plan)
     }
-    fn stats(&self) -> PlaneStats {
-        self.0.borrow().stats()
+    fn stats_of(&self, is_wanted: &dyn Fn(&portolan_plane::FrontendSpec) -> bool) -> PlaneStats {
+        self.0.borrow().stats_of(is_wanted)
     }
     fn flows(&self, limit: usize) -> Vec<FlowView> {
         self.0.borrow().flows(limit)

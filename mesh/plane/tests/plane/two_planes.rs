@@ -40,8 +40,8 @@ impl DataPlane for Plane {
         }));
         failures
     }
-    fn stats(&self) -> PlaneStats {
-        self.inner.borrow().stats()
+    fn stats_of(&self, is_wanted: &dyn Fn(&portolan_plane::FrontendSpec) -> bool) -> PlaneStats {
+        self.inner.borrow().stats_of(is_wanted)
     }
     fn flows(&self, limit: usize) -> Vec<FlowView> {
         self.inner.borrow().flows(limit)

@@ -58,6 +58,7 @@ pub(super) fn node_config(
         away,
         ways,
         tasks: node_network.tasks.clone(),
+        indexes: node_network.indexes.clone(),
     }
 }
 

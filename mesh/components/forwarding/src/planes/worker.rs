@@ -12,7 +12,7 @@ use portolan_ebpf::{Caretaker, EbpfPlane, Names};
 use portolan_firewall::Firewall;
 use portolan_model::{Protocol, Snapshot, with_causes};
 use portolan_netfilter::{UserChain, Watch};
-use portolan_overlay::{Looks, NodeNetwork};
+use portolan_overlay::{LinkTable, Looks, NodeNetwork};
 use portolan_plane::{
     BanList, ClientStats, DataPlane, FrontendSpec, HoldSettings, OpError, PlaneKind, Planes,
 };
@@ -20,7 +20,8 @@ use portolan_relay::Relay;
 use tokio::sync::{oneshot, watch};
 
 use super::{
-    CanaryTasks, Desired, FlowFilter, PlanesStats, PlanesStatus, Request, ServiceFlow, log,
+    CanaryTasks, Desired, FlowFilter, PlanesStats, PlanesStatus, Request, Selection, ServiceFlow,
+    log,
 };
 use crate::{
     balancer::has_ipvs, fast_path::FastPath, firewall, gate::Gate, mailbox::Inbox,
@@ -95,7 +96,8 @@ impl Worker {
     pub(super) fn new(
         config: &Config,
         (relay, snapshot): (Relay, Arc<Snapshot>),
-        (overlay, looks, rules): (watch::Receiver<OverlayStatus>, Looks, Watch),
+        (overlay, looks): (watch::Receiver<OverlayStatus>, Looks),
+        (rules, link_table): (Watch, LinkTable),
         (status, unanswered): (
             watch::Sender<Option<PlanesStatus>>,
             watch::Sender<Vec<portolan_model::NodeId>>,
@@ -115,7 +117,7 @@ impl Worker {
             overlay,
             status,
             unanswered,
-            firewall: firewall::Watcher::start(rules),
+            firewall: firewall::Watcher::start(rules, link_table),
             gate: Gate::new(),
             overload: Overload::default(),
             bans: None,
@@ -165,7 +167,7 @@ impl Worker {
                 (self.snapshot, pass.configures, pass.work) = (snapshot, true, Work::Update);
                 self.canary_tasks.follow(&self.snapshot);
                 if self.canary_tasks.is_crowded(&self.snapshot) {
-                    self.stats();
+                    self.stats(None);
                 }
             }
             let slack = self.add_due_work(&mut pass);
@@ -238,9 +240,9 @@ impl Worker {
                 let result = self.fast.take_down(&mut self.planes);
                 pass.last = Some(Box::new(|| drop(reply.send(result))));
             }
-            Request::Stats(reply) => {
+            Request::Stats(selection, reply) => {
                 self.fast.sweep(&mut self.planes, Instant::now(), true);
-                drop(reply.send(self.stats()));
+                drop(reply.send(self.stats(selection.as_ref())));
             }
             Request::ConfirmBans(reply) => drop(reply.send(self.apply_bans())),
             Request::Clients(reply) => drop(reply.send(self.clients())),
@@ -435,12 +437,20 @@ impl Worker {
         found.unwrap_or(Ok(Vec::new())).unwrap_or_else(|error| vec![with_causes(&error)])
     }
 
-    /// Reads the counters, and forgets the lent tasks that have none.
-    fn stats(&mut self) -> PlanesStats {
+    /// Reads the counters. Without a selection, also forgets the lent tasks that have none.
+    fn stats(&mut self, selection: Option<&Selection>) -> PlanesStats {
+        let is_wanted = |spec: &FrontendSpec| {
+            selection.is_none_or(|selection| {
+                selection.services.contains(&spec.service)
+                    || selection.frontends.contains(&spec.frontend)
+            })
+        };
         let fast = self.planes.fast_path();
-        let mut planes = vec![(PlaneKind::Relay, self.planes.relay().stats())];
-        planes.extend(fast.map(|fast| (PlaneKind::Ebpf, fast.stats())));
-        self.canary_tasks.trim(&self.snapshot, &planes);
+        let mut planes = vec![(PlaneKind::Relay, self.planes.relay().stats_of(&is_wanted))];
+        planes.extend(fast.map(|fast| (PlaneKind::Ebpf, fast.stats_of(&is_wanted))));
+        if selection.is_none() {
+            self.canary_tasks.trim(&self.snapshot, &planes);
+        }
         PlanesStats {
             planes,
             canary_tasks: self.canary_tasks.clone(),
@@ -452,7 +462,12 @@ impl Worker {
     fn flows(&self, filter: &FlowFilter) -> Vec<ServiceFlow> {
         let relay = flows_of(self.planes.relay(), filter);
         let fast = self.planes.fast_path().map(|fast| flows_of(fast, filter));
-        relay.into_iter().chain(fast.into_iter().flatten()).collect()
+        let mut all: Vec<ServiceFlow> =
+            relay.into_iter().chain(fast.into_iter().flatten()).collect();
+        if filter.is_newest_first {
+            all.sort_by_key(|listed| listed.flow.age);
+        }
+        all
     }
 
     fn allow_list_failure(&self) -> Option<String> {
@@ -509,10 +524,19 @@ fn flows_of(plane: &impl DataPlane, filter: &FlowFilter) -> Vec<ServiceFlow> {
         Some(service) => spec.service.as_str() == service || spec.service_name == *service,
         None => true,
     };
-    // A filter needs all flows to choose from.
-    let asked = if filter.service.is_some() { usize::MAX } else { filter.limit };
-    let flows = plane.flows(asked).into_iter().filter_map(|flow| {
-        let spec = served.get(&flow.frontend).filter(|spec| wanted(spec))?;
+    // A choice needs all flows to choose from.
+    let chooses = filter.service.is_some() || filter.is_newest_first;
+    let mut flows = plane.flows(if chooses { usize::MAX } else { filter.limit });
+    if filter.service.is_some() {
+        flows.retain(|flow| served.get(&flow.frontend).is_some_and(|spec| wanted(spec)));
+    }
+    if filter.is_newest_first && flows.len() > filter.limit {
+        flows.select_nth_unstable_by_key(filter.limit, |flow| flow.age);
+        flows.truncate(filter.limit);
+    }
+
+    let flows = flows.into_iter().filter_map(|flow| {
+        let spec = served.get(&flow.frontend)?;
         Some(ServiceFlow { service: spec.service_name.clone(), flow })
     });
     flows.take(filter.limit).collect()

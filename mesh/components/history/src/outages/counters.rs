@@ -42,6 +42,11 @@ impl Counters {
         readings
     }
 
+    /// Returns the ports that have been read.
+    pub(super) fn ports(&self) -> impl Iterator<Item = &Frontend> {
+        self.0.keys()
+    }
+
     /// Returns true if the fate of all held clients is known.
     pub(super) fn is_settled(&self) -> bool {
         let mut all = self.0.values().flat_map(BTreeMap::values);
@@ -49,7 +54,7 @@ impl Counters {
     }
 
     /// Adds the clients since an earlier reading. A port's first reading only serves for comparison, because the fast path
-    /// keeps counting across a restart. `open_ports` has the ports of all services.
+    /// keeps counting across a restart. `open_ports` has those of the earlier ports that any service has now.
     pub(super) fn add_since(
         &self,
         earlier: &Self,
