@@ -1,4 +1,5 @@
-//! The zones: the names on each network, as a pure function of the snapshot. The zones of two snapshots share what is equal.
+//! The zones: the names on each network, as a pure function of the snapshot. The zones of two snapshots share what is
+//! equal.
 
 mod build;
 mod lookup;
@@ -67,7 +68,8 @@ pub(crate) struct Zone {
     /// This node's address on the network.
     gateway: Option<Ipv4Addr>,
     names: imbl::HashMap<Name, Arc<Entry>>,
-    /// The last labels of longer names, each with the number of those. These names exist but have no records (RFC 8020).
+    /// The last labels of longer names, each with the number of those. These names exist but have no records (RFC
+    /// 8020).
     tops: imbl::HashMap<Name, usize>,
     pointers: imbl::HashMap<IpAddr, Pointer>,
 }

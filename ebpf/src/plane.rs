@@ -118,7 +118,8 @@ pub struct EbpfPlane {
     detached: Vec<PathBuf>,
 }
 
-/// What the kernel has of the parts of the configuration that grow with the node's tasks. `None` means that it has to be read.
+/// What the kernel has of the parts of the configuration that grow with the node's tasks. `None` means that it has to
+/// be read.
 #[derive(Default)]
 struct Written {
     attached: links::Attached,
@@ -166,8 +167,9 @@ impl EbpfPlane {
         self.apply_node_config()
     }
 
-    /// Does the same as [`Self::configure`], but trusts that no other program has changed the tasks' entries and programs. So
-    /// its system calls do not grow with the node's tasks. Call this at each change.
+    /// Does the same as [`Self::configure`], but trusts that the programs are still on their links, and that no other
+    /// program has changed the tasks' entries. So its system calls do not grow with the node's tasks. Call this at each
+    /// change.
     ///
     /// # Errors
     /// All errors that occurred. Everything else is done.

@@ -1,5 +1,5 @@
-//! The runner, the only part of the agent that writes the catalog. It waits for input, lets [`Node`] derive the new state,
-//! and passes that on. [`Runner::run`] has the waiting, and [`Runner::step`] has all that follows.
+//! The runner, the only part of the agent that writes the catalog. It waits for input, lets [`Node`] derive the new
+//! state, and passes that on. [`Runner::run`] has the waiting, and [`Runner::step`] has all that follows.
 
 mod attachments;
 mod cluster;
@@ -162,7 +162,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Waits for one event, and gives it to the node. Returns `None` once no command can come any more.
+    /// Waits for one event. Gives it to the node, unless it is a status, which [`Self::observe`] reads. Returns `None`
+    /// once no command can come any more.
     async fn wait(&mut self, due: Instant) -> anyhow::Result<Option<Wake>> {
         tokio::select! {
             // Users.
@@ -224,8 +225,8 @@ impl Runner {
         // Confirm. The user's next request sees the new snapshot.
         self.answers.drain(..).for_each(|answer| answer());
 
-        // Start work on tasks. The overlay attaches a task after the snapshot that it has just got, which has its network.
-        // A task gets health checks once it is attached, and clients once it has passed them.
+        // Start work on tasks. The overlay attaches a task after the snapshot that it has just got, which has its
+        // network. A task gets health checks once it is attached, and clients once it has passed them.
         self.attach_and_detach();
         self.health.set(&self.node);
 

@@ -34,7 +34,7 @@ pub struct Catalog {
     /// What the last merge has found about restricted workers.
     filtered: Outcome,
     revision: u64,
-    /// The result of the last merge. Changes that affect only tasks and containers are applied to it directly.
+    /// The result of the last merge. Most changes of tasks, containers and services are applied to it directly.
     merged: Snapshot,
     /// The services whose records have changed since the last snapshot.
     changed_services: BTreeSet<ServiceId>,

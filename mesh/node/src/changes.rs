@@ -1,7 +1,7 @@
 //! Tells each pass which services have changed since it last ran, so that it visits only those.
 //!
-//! A pass takes its changes before it writes anything. So it visits a service again after its own change, until a visit has
-//! changed nothing. Whatever else a pass depends on, such as the time or a free address, needs [`Node::revisit`].
+//! A pass takes its changes before it writes anything. So it visits a service again after its own change, until a visit
+//! has changed nothing. Whatever else a pass depends on, such as the time or a free address, needs [`Node::revisit`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},

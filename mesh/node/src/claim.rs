@@ -37,7 +37,7 @@ impl Node {
         for id in tasks {
             self.claim_addresses(&snapshot, &id, now_ms);
         }
-        self.claim_vips(&snapshot);
+        self.claim_vips();
     }
 
     fn update_address_history(&mut self, now_ms: u64) {
@@ -187,7 +187,9 @@ impl Node {
 
     /// Assigns VIPs to the services for which this node is responsible. Replaces a VIP that an
     /// older service has too.
-    fn claim_vips(&mut self, snapshot: &Snapshot) {
+    fn claim_vips(&mut self) {
+        // The cursor records the present snapshot as seen, and a new slice may just have replaced the caller's.
+        let snapshot = &*Arc::clone(&self.snapshot);
         let mut services = self.take_changes(Pass::Vips);
         let contested: BTreeSet<Ipv4Addr> = (services.iter())
             .flat_map(|id| {

@@ -206,7 +206,8 @@ impl Node {
         Ok(removed)
     }
 
-    /// Stores a declaration. If it is unchanged, the state keeps sharing the old one with its clones and with the catalog.
+    /// Stores a declaration. If it is unchanged, the state keeps sharing the old one with its clones and with the
+    /// catalog.
     pub(crate) fn store_service(&mut self, service: Service) {
         if self.state.services.get(&service.id).is_none_or(|known| **known != service) {
             self.state.services.insert(service.id.clone(), Arc::new(service));

@@ -120,7 +120,8 @@ impl Node {
         self.compare_labels(wanted);
     }
 
-    /// Declares the engine's services, and withdraws the others. `source` has `wanted`, unless services were renamed.
+    /// Declares the engine's services, and withdraws the others. `source` is the state that `wanted` came from, or
+    /// `None` if services were renamed.
     fn declare_services(
         &mut self,
         wanted: &DesiredState,

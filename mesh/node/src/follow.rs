@@ -198,8 +198,8 @@ impl Node {
         }
     }
 
-    /// Returns true if a removed service may still have stopped containers here. Its removal then tells the DNS servers that
-    /// its project still has this name.
+    /// Returns true if a removed service may still have stopped containers here. Its removal then tells the DNS servers
+    /// that its project still has this name.
     fn is_stopped(&self, service: &Service) -> bool {
         let known = self.docker.as_ref().map(|engine| &engine.observed.compose_services);
         service.compose_name().is_some_and(|(project, name)| {

@@ -1,6 +1,6 @@
-//! One node's part in the cluster: its declarations, its tasks, its claims, and the records that follow from them. It is a
-//! state machine without clock, disk or socket. The crate's `clippy.toml` bans these. It uses only the plain types of
-//! `portolan_docker` and `portolan_overlay`.
+//! One node's part in the cluster: its declarations, its tasks, its claims, and the records that follow from them. It
+//! is a state machine without clock, disk or socket. The crate's `clippy.toml` bans these. It uses only the plain types
+//! of `portolan_docker` and `portolan_overlay`.
 //!
 //! A [`Node`] has three kinds of input:
 //!
@@ -8,8 +8,8 @@
 //! - the other nodes' records ([`Node::catalog`]) and the membership;
 //! - commands, such as [`Node::apply`], and the results of attachments and health checks.
 //!
-//! An input only changes what the node knows. [`Node::step`] then derives the consequences, and returns the records that
-//! have changed and the time of its next step. `step.rs` lists its passes.
+//! An input only changes what the node knows. [`Node::step`] then derives the consequences, and returns the records
+//! that have changed and the time of its next step. `step.rs` lists its passes.
 
 mod changes;
 mod claim;

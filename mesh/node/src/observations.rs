@@ -1,7 +1,7 @@
 //! What the agent sees of its machine and its engine, as an input of the node.
 //!
-//! A new fact becomes a field of [`Observations`] if the node only reads its latest value. It becomes one of [`Reports`] if it
-//! changes the saved state.
+//! A new fact becomes a field of [`Observations`] if it has a value from the start. It becomes one of [`Reports`] if
+//! the node has to keep what it knows until the first finding.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,8 +48,8 @@ pub struct Observations {
     pub port_readings: BTreeMap<TaskId, PortReading>,
 }
 
-/// The findings that have come since the last call of [`Node::observe`]. `None` means no news, so what the node knows stays,
-/// even if an earlier agent has found it.
+/// The findings that have come since the last call of [`Node::observe`]. `None` means no news, so what the node knows
+/// stays, even if an earlier agent has found it.
 #[derive(Debug, Default)]
 pub struct Reports {
     /// The state of this node's engine.
@@ -76,7 +76,7 @@ pub struct Containers {
 }
 
 impl Node {
-    /// Takes what the agent sees. Returns true if any of it is new.
+    /// Takes what the agent sees. Returns true if an observation has changed, or if there is a report.
     pub fn observe(&mut self, observed: Observations, reports: Reports) -> bool {
         let Reports { engine, containers, closed, listeners, ended, verdicts } = reports;
         let has_news = self.observed != observed

@@ -234,8 +234,8 @@ mod hexadecimal {
 
 /// Everything that a node remembers.
 ///
-/// Whatever grows with the cluster's services is shared between clones. So a clone is cheap, and a comparison skips what
-/// has not changed.
+/// Whatever grows with the cluster's services is shared between clones. So a clone is cheap, and a comparison skips
+/// what has not changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalState {
     format: u32,

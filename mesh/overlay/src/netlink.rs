@@ -190,8 +190,17 @@ impl Netlink {
     fn dump<M: NetlinkSerializable + Clone, T>(
         &mut self,
         message: &M,
-        mut read: impl FnMut(u16, &[u8]) -> Option<T>,
+        read: impl FnMut(u16, &[u8]) -> Option<T>,
     ) -> Result<Vec<T>, NetlinkError> {
+        self.checked_dump(message, read).map(|(found, _)| found)
+    }
+
+    /// Does the same, and also returns false if changes have interrupted each try, so that objects may be missing.
+    fn checked_dump<M: NetlinkSerializable + Clone, T>(
+        &mut self,
+        message: &M,
+        mut read: impl FnMut(u16, &[u8]) -> Option<T>,
+    ) -> Result<(Vec<T>, bool), NetlinkError> {
         const TRIES: usize = 8;
         let mut found = Vec::new();
         for _ in 0..TRIES {
@@ -199,10 +208,10 @@ impl Netlink {
             self.send(message.clone(), NLM_F_REQUEST | NLM_F_DUMP)?;
             let whole = self.receive(|kind, payload| found.extend(read(kind, payload)))?;
             if whole {
-                break;
+                return Ok((found, true));
             }
         }
-        Ok(found)
+        Ok((found, false))
     }
 
     fn send<M: NetlinkSerializable>(&mut self, message: M, flags: u16) -> Result<(), NetlinkError> {

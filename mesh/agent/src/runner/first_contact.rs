@@ -48,7 +48,8 @@ impl FirstContact {
         self.known = None;
     }
 
-    /// Changes the records that this node is about to publish. Once the contact is made, adds those that were held back.
+    /// Changes the records that this node is about to publish. Once the contact is made, adds those that were held
+    /// back.
     pub(super) fn hold_back(&mut self, changes: &mut BTreeMap<RecordKey, Option<Record>>) {
         self.held.retain(|key, _| !changes.contains_key(key));
         let Some(known) = &self.known else {

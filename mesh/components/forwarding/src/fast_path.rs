@@ -19,7 +19,7 @@ use portolan_config::Config;
 use portolan_ebpf::{
     EbpfError, EbpfPlane, Lease, NodeConfig, OpenOptions, Predecessor, Proof, TraceFilter, Tracer,
 };
-use portolan_model::{NodeId, PlaneChoice, Setting, Snapshot, with_causes};
+use portolan_model::{Card, NodeId, PlaneChoice, Setting, Snapshot, with_causes};
 use portolan_overlay::NodeNetwork;
 use portolan_plane::{DataPlane, Planes};
 
@@ -42,7 +42,8 @@ const SWEEP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// path's configuration.
 const CONFIGURATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time between two comparisons of the programs and their maps with the configuration. Other programs can change them.
+/// The time between two comparisons of the programs and their maps with the configuration. Other programs can change
+/// them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(9);
 
 /// The time between two renewals of the programs' lease.
@@ -64,6 +65,9 @@ pub(crate) struct FastPath {
     /// Its root at the last check.
     cgroup_root: Option<PathBuf>,
     check_at: Instant,
+    /// The node's addresses and cards at the last check.
+    checked_own: BTreeSet<IpAddr>,
+    checked_cards: BTreeMap<String, Card>,
     state: State,
     /// The fault that it has had since it was opened.
     flaw: Option<String>,
@@ -138,6 +142,8 @@ impl FastPath {
             cgroup: Cgroup::default(),
             cgroup_root: None,
             check_at: Instant::now(),
+            checked_own: BTreeSet::new(),
+            checked_cards: BTreeMap::new(),
             state: State::New,
             flaw: None,
             errors: BTreeSet::new(),
@@ -228,8 +234,14 @@ impl FastPath {
         let Some(node_network) = node_network else {
             return false;
         };
-        let is_check = self.note_lost_pins() || self.needs_check();
+        // A program that reconfigures the node's network may also have detached the fast path. Tasks change neither of
+        // these.
+        let is_reconfigured =
+            self.checked_own != node_network.own || self.checked_cards != node_network.cards;
+        let is_check = self.note_lost_pins() || is_reconfigured || self.needs_check();
         if is_check {
+            self.checked_own.clone_from(&node_network.own);
+            self.checked_cards.clone_from(&node_network.cards);
             self.check_at = Instant::now() + CHECK_INTERVAL;
             self.cgroup_root = self.cgroup.root();
         }
@@ -519,7 +531,8 @@ impl FastPath {
     }
 
     /// Counts the pins that have disappeared since the last call of [`Self::look`]. Removing the pin
-    /// of a BPF link also detaches its program. `configure`, which runs next, attaches it again. Returns true if there are any.
+    /// of a BPF link also detaches its program. `configure`, which runs next, attaches it again. Returns true if there
+    /// are any.
     fn note_lost_pins(&mut self) -> bool {
         let present: BTreeSet<String> = pins::names(&self.options.pins).into_iter().collect();
         let gone: Vec<&String> = self.pinned.iter().filter(|pin| !present.contains(*pin)).collect();

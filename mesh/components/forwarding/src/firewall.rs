@@ -34,6 +34,8 @@ type Port = (Protocol, u16);
 pub(crate) struct Watcher {
     pub(crate) reader: Reader,
     link_table: LinkTable,
+    /// The last reading that succeeded.
+    subnets: Subnets,
     /// The rules and the node from which the current firewall was made.
     known: Option<(Arc<Reading>, Node)>,
     user_chain: user_chain::Writer,
@@ -45,6 +47,7 @@ impl Watcher {
     pub(crate) fn start(watch: Watch, link_table: LinkTable) -> Self {
         Self {
             link_table,
+            subnets: Subnets::new(),
             reader: Reader::start(watch),
             known: None,
             user_chain: user_chain::Writer::default(),
@@ -54,8 +57,10 @@ impl Watcher {
 
     /// Returns the firewall if its rules or the node's links have changed since the last call.
     pub(crate) fn changed(&mut self, node_network: Option<&NodeNetwork>) -> Option<Arc<Firewall>> {
-        // The overlay reports it if the kernel does not list its links.
-        let node = node(node_network, &self.link_table.subnets().unwrap_or_default());
+        if let Ok(subnets) = self.link_table.subnets() {
+            self.subnets = subnets;
+        }
+        let node = node(node_network, &self.subnets);
         if self
             .known
             .as_ref()

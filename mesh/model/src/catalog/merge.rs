@@ -97,7 +97,7 @@ pub(super) fn merge(owners: &Owners<'_>, roles: &Arc<Roles>, last: &Snapshot) ->
     snapshot
 }
 
-/// Merges the records of one service into a snapshot that has all else. No worker may be restricted.
+/// Merges the records of one service into a snapshot that has all else. Call this only if workers are not restricted.
 ///
 /// Returns false and changes nothing if the result depends on other services, or affects them.
 pub(super) fn merge_one_service(

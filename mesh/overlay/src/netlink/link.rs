@@ -229,13 +229,18 @@ fn set(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
 impl Netlink {
     /// Lists all links.
     pub(crate) fn links(&mut self) -> Result<Vec<Link>, NetlinkError> {
-        if let Some(table) = &self.table {
-            return table.links();
+        match &self.table {
+            Some(table) => table.links(),
+            None => self.dump_links().map(|(links, _)| links),
         }
+    }
+
+    /// Asks the kernel for all links. Also returns false if some may be missing, because they changed all the time.
+    pub(super) fn dump_links(&mut self) -> Result<(Vec<Link>, bool), NetlinkError> {
         // Leave out the statistics, which are half of the answer.
         let brief = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
         let request = RouteNetlinkMessage::GetLink(set(0, vec![brief]));
-        self.dump(&request, Link::parse)
+        self.checked_dump(&request, Link::parse)
     }
 
     /// Returns the link with this name, or `None` if there is none.

@@ -49,7 +49,8 @@ impl LinkTable {
         Ok(Self(Arc::new(Mutex::new(table))))
     }
 
-    /// Returns the links as they are now. The kernel reports a change before it confirms it, so this includes the caller's own.
+    /// Returns the links as they are now, including the caller's own changes. Only a link's carrier may be a second
+    /// late.
     pub(crate) fn links(&self) -> Result<Vec<Link>, NetlinkError> {
         let mut table = self.lock();
         table.update()?;
@@ -61,7 +62,8 @@ impl LinkTable {
         self.lock().netlink.addresses()
     }
 
-    /// Returns the names of the links that differ from a new listing. It is for tests, in which nothing changes meanwhile.
+    /// Returns the names of the links that differ from a new listing. It is for tests, in which nothing changes
+    /// meanwhile.
     ///
     /// # Errors
     /// Fails if the kernel does not list its links.
@@ -91,9 +93,9 @@ impl Table {
         });
         let few = changed.filter(|changed| listed_at.is_some() && changed.len() < MANY_LINKS);
         let Some(changed) = few else {
-            let links = self.netlink.links()?;
+            let (links, is_whole) = self.netlink.dump_links()?;
             self.links = links.into_iter().map(|link| (link.index, link)).collect();
-            self.listed_at = Some(Instant::now());
+            self.listed_at = is_whole.then(Instant::now);
             return Ok(());
         };
 
@@ -109,7 +111,8 @@ impl Table {
 
     /// Returns the indexes of the links that have changed, or `None` if notifications were lost.
     ///
-    /// Their content is not used, because a bridge reports its ports in messages of the same type that mean something else.
+    /// Their content is not used, because a bridge reports its ports in messages of the same type that mean something
+    /// else.
     fn take_notifications(&self) -> Option<BTreeSet<u32>> {
         let mut changed = BTreeSet::new();
         let mut is_complete = true;

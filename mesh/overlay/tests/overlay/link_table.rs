@@ -6,7 +6,8 @@ use anyhow::{Result, ensure};
 use portolan_overlay::LinkTable;
 use portolan_testbed::{Lab, wait_until};
 
-/// The kernel reports a carrier up to a second late. This is far below the age at which the table lists all links anyway.
+/// The kernel reports a carrier up to a second late. This is far below the age at which the table lists all links
+/// anyway.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Changes of all that the table knows about a link.

@@ -215,7 +215,7 @@ fn detached(program: &str, node: usize) -> Result<()> {
         }
         let begin = SystemTime::now();
         rounds.push((from, load.elapsed()));
-        // For five seconds after a change of the node's addresses, the agent looks every second, otherwise every ten.
+        // The agent looks at once after a change of the node's addresses, and otherwise every ten seconds.
         // The change comes last, because the agent does not count a pin that goes while it is looking.
         let change = format!("ip address add 198.51.100.{round}/32 dev lo");
         cluster.node(node).run(change.split(' '))?;

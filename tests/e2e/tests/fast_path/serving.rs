@@ -171,21 +171,6 @@ services:
     let only = cluster.json(0, &["flows", "--service", "web"])?;
     let mut rows = only.as_array().into_iter().flatten();
     ensure!(rows.all(|row| row["service"] == "web"), "{only:#}");
-
-    let _older = (0..20).map(|_| hold(8080)).collect::<Result<Vec<_>>>()?;
-    let mut newest = Vec::new();
-    for port in [8080, 8081, 8080] {
-        // The command takes longer than a tick of the kernel's clock, so no two of these flows have the same age.
-        cluster.json(0, &["flows"])?;
-        newest.insert(0, hold(port)?);
-    }
-    let clients = newest.iter().map(|stream| Ok(stream.local_addr()?.to_string()));
-    let clients = clients.collect::<Result<Vec<_>>>()?;
-    cluster.wait_for(0, "the newest flows", &["flows", "--limit", "2"], |rows| {
-        let listed = rows.as_array().into_iter().flatten().map(|row| row["client"].as_str());
-        listed.take(3).eq(clients.iter().map(|client| Some(client.as_str())))
-    })?;
-
     let refused = cluster.cli(0, &["flows", "--service", "nope"]);
     let told = refused.err().map(|e| format!("{e:#}")).unwrap_or_default();
     ensure!(told.contains("no service 'nope'"), "{told}");
@@ -200,6 +185,20 @@ services:
         let found = metrics.lines().any(|line| line.starts_with(begin));
         ensure!(found, "no {begin} in\n{metrics}");
     }
+
+    let _older = (0..20).map(|_| hold(8080)).collect::<Result<Vec<_>>>()?;
+    let mut newest = Vec::new();
+    for port in [8080, 8081, 8080] {
+        // The command takes longer than a tick of the kernel's clock, so no two of these flows have the same age.
+        cluster.json(0, &["flows"])?;
+        newest.insert(0, hold(port)?);
+    }
+    let clients = newest.iter().map(|stream| Ok(stream.local_addr()?.to_string()));
+    let clients = clients.collect::<Result<Vec<_>>>()?;
+    cluster.wait_for(0, "the newest flows", &["flows", "--limit", "2"], |rows| {
+        let listed = rows.as_array().into_iter().flatten().map(|row| row["client"].as_str());
+        listed.take(3).eq(clients.iter().map(|client| Some(client.as_str())))
+    })?;
     Ok(())
 }
 
