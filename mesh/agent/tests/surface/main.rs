@@ -97,6 +97,8 @@ fn only_compatible_changes_of_a_format_pass() -> Result<()> {
         ("#[n(0)] number: u16", false),
         ("#[n(1)] port: u16", false),
         ("#[n(0)] port: String", false),
+        ("#[n(0)] port: Arc<u16>", true),
+        ("#[n(0)] port: Arc<Vec<u16>>", false),
     ] {
         assert_eq!(breaks(&released, &of(fields)?).is_empty(), is_compatible, "{fields}");
     }
@@ -105,6 +107,9 @@ fn only_compatible_changes_of_a_format_pass() -> Result<()> {
 
 /// Returns the released facts that are gone, and the new fields without which a released type cannot be read.
 fn breaks(released: &Surface, present: &Surface) -> Vec<String> {
+    let encoded = |surface: &Surface| surface.iter().map(|fact| as_encoded(fact)).collect();
+    let (released, present): (&Surface, &Surface) = (&encoded(released), &encoded(present));
+
     // A skipped field is in no format.
     let is_promise = |fact: &&String| !fact.starts_with("required ") && !fact.ends_with(" skip");
     let lost = released.difference(present).filter(is_promise);
@@ -117,6 +122,21 @@ fn breaks(released: &Surface, present: &Surface) -> Vec<String> {
     lost.map(|fact| format!("gone: {fact}"))
         .chain(demanded.map(|fact| format!("new: {fact}")))
         .collect()
+}
+
+/// Replaces the types that only share memory by those whose encoding they have.
+fn as_encoded(fact: &str) -> String {
+    let mut fact = fact.replace("OrdMap<", "BTreeMap<");
+    while let Some((before, inner)) = fact.split_once("Arc<") {
+        let mut depth = 1;
+        let end = inner.find(|letter| {
+            depth += i32::from(letter == '<') - i32::from(letter == '>');
+            depth == 0
+        });
+        let (wrapped, after) = inner.split_at(end.unwrap_or(inner.len()));
+        fact = format!("{before}{wrapped}{}", after.strip_prefix('>').unwrap_or(after));
+    }
+    fact
 }
 
 fn with_present_names(release: &Path, fact: &str) -> String {
