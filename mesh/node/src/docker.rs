@@ -147,7 +147,7 @@ impl Node {
         let mut failed = Vec::new();
         for service in present {
             let id = &service.service.id;
-            // A refusal has to be reported anew each time, and its cause may end with any change.
+            // A refusal must be reported on every pass, and its cause may end with any change.
             if self.yields(service, wanted) {
                 self.state.docker.services.remove(id);
                 self.revisit(Pass::Engine, id.clone());

@@ -14,7 +14,7 @@ const MAX_ROUNDS: usize = 8;
 pub struct Step {
     /// The node's records that have changed since the last step. `None` marks a withdrawn one.
     pub records: BTreeMap<RecordKey, Option<Record>>,
-    /// The next time at which the node has work without other input, in Unix milliseconds. Waits that need not end
+    /// When the node next needs a step even without input, in Unix milliseconds. Waits that need not end
     /// punctually are left out, so make a step every few seconds as well.
     pub deadline_ms: Option<u64>,
 }

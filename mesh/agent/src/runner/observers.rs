@@ -89,6 +89,7 @@ impl Observers {
                 None => pending().await,
             }
         };
+
         tokio::select! {
             changed = self.overlay.changed() => if changed.is_err() {
                 bail!("the overlay thread exited");

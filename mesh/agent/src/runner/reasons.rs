@@ -43,6 +43,7 @@ impl Runner {
             AttachState::Pending(reason) => Some((id.clone(), reason.clone())),
             AttachState::Attached => None,
         });
+
         let stacks = self.pending_stacks.iter().flat_map(|stack| &stack.problems);
         let states = [
             (Code::StateNotSaved, self.disk().problem()),
@@ -54,6 +55,7 @@ impl Runner {
             .chain(self.publisher.problems().iter().map(|line| (Code::RecordsNotPublished, line)))
             .chain(stacks.map(|line| (Code::StackNotApplied, line)))
             .map(|(code, line)| Problem::of_node(code, line));
+
         let mut services: BTreeMap<ServiceId, Vec<Finding>> = BTreeMap::new();
         let mut engine = Vec::new();
         for finding in self.node.docker_findings() {
@@ -68,6 +70,7 @@ impl Runner {
                 ));
             }
         }
+
         let lost = self.node.lost_declarations().into_iter();
         engine.extend(
             lost.map(|(name, text)| {
@@ -79,6 +82,7 @@ impl Runner {
             let subject = Subject::local(refusal.subject).of_service(refusal.service.as_deref());
             Problem::new(Code::NeedsManager, subject, refusal.reason).remedy(refusal.remedy)
         }));
+
         let tasks = self.node.state().tasks.keys();
         let containers = tasks.filter_map(|id| {
             Some((id.clone(), self.node.why_waiting(id).or_else(|| self.health.failure(id))?))

@@ -18,7 +18,7 @@ const LINK_GROUP: u32 = 0x1;
 const INDEX_OFFSET: usize = HEADER + 4;
 /// The number of links from which one listing is cheaper than a request for each.
 const MANY_LINKS: usize = 64;
-/// The time after which all links are listed again. It bounds the harm of a change that the kernel does not report.
+/// How often all links are listed again, in case the kernel has not reported a change.
 const MAX_AGE: Duration = Duration::from_mins(1);
 
 /// The links of one network namespace. Clones share the table, and work in any thread.
