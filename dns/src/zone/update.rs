@@ -64,8 +64,10 @@ impl Zones {
             subnets: networks.values().map(|zone| zone.subnet).collect(),
             networks,
             own: gateways.chain(snapshot.node(&snapshot.me).map(|me| me.own_address())).collect(),
-            internal_clients: clients(snapshot, |it| it.is_internal).map(|(ip, _)| ip).collect(),
-            projects: clients(snapshot, |it| it.project.is_some())
+            internal_clients: clients(snapshot, |client| client.is_internal)
+                .map(|(ip, _)| ip)
+                .collect(),
+            projects: clients(snapshot, |client| client.project.is_some())
                 .filter_map(|(ip, container)| Some((ip, container.project.clone()?)))
                 .collect(),
             compose_names: self.next_compose_names(snapshot),

@@ -55,12 +55,14 @@ impl Node {
             removed.map(|network| network.spec_version),
             wanted.origin,
         );
+
         // Docker cannot change a network, so this version cannot collide with a later one of
         // Docker's.
         let next = outdated.map(|known| next_state(known.spec_version));
         let Some(version) = next.or(version) else {
             return Ok(());
         };
+
         let same = present.filter(|present| is_same_state(present.spec_version, version));
         let subnet = match (wanted.subnet, same) {
             (Some(subnet), _) => subnet,
@@ -86,6 +88,7 @@ impl Node {
                 None => claims::own_range(&snapshot, name, subnet)?,
             }),
         };
+
         if let Some(present) = present
             && **present != network
             && present.spec_version == version
@@ -96,6 +99,7 @@ impl Node {
                 network.spec_version += 1;
             }
         }
+
         self.declare_here(&network_key(name));
         self.state.networks.insert(name.clone(), network);
         // The next declaration must avoid this subnet.
@@ -120,6 +124,7 @@ impl Node {
         if view.is_some_and(NetworkView::is_declared) && !collides {
             return Ok(());
         }
+
         let known = view.map(|view| &view.network);
         let network = match known.filter(|_| !collides) {
             // The node that declared it has left.
@@ -139,6 +144,7 @@ impl Node {
                 own_range: None,
             },
         };
+
         self.declare_here(&network_key(name));
         self.state.docker.networks.insert(name.clone(), None);
         self.state.networks.insert(name.clone(), network);
@@ -165,6 +171,7 @@ impl Node {
                 self.state.docker.networks.remove(&name);
                 continue;
             };
+
             let used = self.uses_network(&name);
             let over = match &by {
                 Some(by) if Some(by.as_str()) == swarm => wanted.knows_swarm,

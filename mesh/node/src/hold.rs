@@ -90,7 +90,7 @@ impl Node {
         let services = &self.snapshot.services;
         self.engine_memory
             .successions
-            .retain(|id, _| services.get(id).is_some_and(|it| it.tasks.is_empty()));
+            .retain(|id, _| services.get(id).is_some_and(|service| service.tasks.is_empty()));
     }
 
     /// Returns the times at which [`Self::is_abandoned`] becomes true.

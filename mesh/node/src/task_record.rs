@@ -22,7 +22,7 @@ impl Node {
             awaits_port: self.task_state(task) == TaskState::Starting
                 && self.state.draining_since_ms.is_none()
                 && self.is_attached(&task.id)
-                && task.docker.as_ref().is_some_and(|it| it.reason.is_none())
+                && task.docker.as_ref().is_some_and(|docker| docker.reason.is_none())
                 && self.awaits_port(task),
             open_ports: self.port_tracker.ports_of(&task.id),
         };
@@ -94,7 +94,7 @@ impl Node {
         task: &LocalTask,
     ) -> impl Iterator<Item = PublishedPort> + use<'a> {
         let view = task.service.as_ref().and_then(|id| self.snapshot.services.get(id));
-        let labels = self.snapshot.tasks.get(&task.id).and_then(|it| it.task.labels.as_ref());
+        let labels = self.snapshot.tasks.get(&task.id).and_then(|view| view.task.labels.as_ref());
         view.into_iter().flat_map(move |view| {
             let ports = view.service.ports.iter().chain(view.links.borrowed_ports());
             ports.map(move |port| view.service.port_in(labels, port))

@@ -74,7 +74,8 @@ impl Runner {
     /// Starts the wait for the kernel once the node has company.
     pub(super) fn prepare_first_contact(&mut self) {
         if self.node.snapshot().nodes.len() > 1 && self.node.snapshot().synced {
-            let (overlay, plane) = (self.overlay.clone(), self.plane.clone());
+            let overlay = self.overlay.clone();
+            let plane = self.plane.clone();
             self.first_contact.begin(async move {
                 overlay.observed().await;
                 // After that time, clients had better reach the tasks through the relay.
